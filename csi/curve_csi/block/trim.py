@@ -1,5 +1,8 @@
 """Run fstrim on the staged file systems of a node, so that deleted files leave the disks and later backups.
 
+A file system is *staged* if the driver has mounted it once for the whole node, at its staging path. The mounts of the
+pods are made from there.
+
 A volume is trimmed in ranges with a pause between them. The offset is saved after each range, so a trim that an unmount
 or a restart interrupts continues from there.
 """
@@ -138,6 +141,7 @@ class Trimmer:
 
     async def trim_due(self) -> None:
         """Trim the volumes that are due. Raises CurveError if the volume host does not answer."""
+        # A shared volume is a raw block device of several nodes, so the driver has staged no file system on it.
         volumes = [each.volume_id for each in await self._host.attachments() if not (each.read_only or each.shared)]
         self._schedule.observe(volumes, self._clock.wall())
         await self._save()

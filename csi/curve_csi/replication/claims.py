@@ -19,8 +19,13 @@ directory whose backups hold the files. With neither, the replication has no dat
 PersistentVolume to which the PVC is actually bound, and the state is Reserved unless another is set. The *source* of a
 PVC is the volume or directory that the primary replicates.
 
+A shared PVC refers to up to three backups. `shared.final` is the one that a demotion has made of its directory, and
+`shared.origin` the one from which that directory was restored. `backup` is the one from which this site would restore
+the PVC now. `shared.cluster` is the cluster that has the directory, and so the one that served the PVC last.
+
 `is_primary` is the role now, and `before.role` the role in the previous round. The latter is empty if the resource is
-new, and is still "Standby" in the first round after a promotion.
+new, and is still "Standby" in the first round after a promotion. A primary is *superseded* if the other site has been
+promoted as well, and more recently.
 
 `assess_claims` computes the entries for the status. `choose_source` later reads them for CreateVolume. Kubernetes could
 also bind a waiting PVC to an existing PersistentVolume without asking the driver, which the *admission policy* of the
@@ -191,6 +196,7 @@ def choose_source(
                 f"{replication} has no data for the PVC",
                 todo=f"See `kubectl curve replication status`. For an empty volume, {_OPT_OUT}",
             )
+        # This leaves Releasing, Conflict, and Reserved for a shared PVC without a backup, all of which must wait.
         if entry and entry.state not in ("Bound", "Unsupported", "Missing"):
             reason = entry.message or "its backup has not been found yet"
             raise FailedPrecondition(f"the PVC cannot get its data from {replication}: {reason}")
@@ -259,7 +265,8 @@ def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str
 def decode_shared(description: str, before: SiteStatus) -> dict[str, ClaimStatus]:
     """Decode the untrusted JSON list of a replication's shared PVCs, and return them by name. Raises Corruption."""
     try:
-        # The service has no description for a while after a loss of its etcd.
+        # The description is the primary's result of `encode_shared`, which the service passes on. It is empty for a
+        # while after a loss of the service's etcd, and the previous round's list is then used.
         found = _CLAIMS.validate_json(description) if description else before.claims
     except ValidationError as error:
         raise Corruption(
@@ -330,6 +337,8 @@ def assess_claims(
             if is_deleted and replica and replica.had_claim:
                 continue
             found.append(_assess_unbound(entry, observed, before, last, is_primary=is_primary))
+        # The PVC is bound. At a standby, or if it has missed its data, it is only compared with the replicated data.
+        # Otherwise its volume becomes the source.
         elif not is_primary or _has_wrong_volume(entry, observed, before, last):
             found.append(_compare_with_source(entry, observed))
         elif name in selected:

@@ -10,8 +10,12 @@ changing the role) to Done or Failed. `site` is that service's record of the rep
 `site.desired_role` is the role that the service has last been asked for, and `site.role` follows when the change is
 complete. `site.peer_role` is the other site's role as last read from the bucket through which the sites communicate.
 
+`site.phase` is Seeding during a full copy, and Replicating afterwards. It is Failing while the service retries after an
+error, and Superseded if both sites are primary and the other one was promoted last.
+
 Shared PVCs are not part of the points. A demotion backs each of them up, records those *final* backups in
-`request.backups`, and only then changes the role. The states of PVCs, such as Conflict, are defined in `claims`.
+`request.backups`, and only then changes the role. A PVC is Bound if it has the replicated data, in Conflict if it has
+other data or cannot use its own, and Releasing while its deletion is unfinished (see `claims`).
 
 The step "act" makes the caller carry out the request, and "finish" marks it as done. A "wait" for a precondition turns
 into "fail" after WAIT_SECONDS.
@@ -46,8 +50,9 @@ def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     # A drill changes no role. A demotion that has started its backups has begun, and they may take long.
     if request.action not in ROLES or request.backups:
         return False
-    # The service may have accepted a call whose reply was lost, and such a request must be followed to its end. The
-    # service replaces its force token when it uses it. An unforced request has none, so only its role is compared.
+    # The service may have accepted a call whose reply was lost, and such a request must be followed to its end. A
+    # forced request has copied the site's force token, which permits one forced change and is then replaced. A
+    # different token therefore shows that it was used. An unforced request has none, so only its role is compared.
     is_accepted = site.desired_role == ROLES[request.action] and request.force_token != site.force_token
     is_overdue = 0 < request.started < now - EXPIRY_SECONDS
     return is_overdue and not (request.state == "Preparing" and is_accepted)
@@ -64,6 +69,7 @@ def decide(
         pods: For each PVC that is in use, the name of one of its pods.
         now: Seconds since 1970.
     """
+    # Fail if any shared PVC whose final backup has begun is in use again.
     for name in request.backups.keys() & pods.keys():
         # After a forced demotion the other site is the primary, and promoting this one would supersede it.
         undo = "" if request.force else "promote this site with --force, "
@@ -130,6 +136,7 @@ def _check_handover(site: pb.Replication, claims: Sequence[ClaimStatus]) -> str:
         return f"the final point could not reach the other site, because the replication is failing: {site.message}"
     if site.peer_role != pb.ROLE_STANDBY:
         return "the other site is not a standby, so it cannot take over. Set it up, or demote it first"
+    # `volume` is set only for a block PVC.
     if not any(each.volume for each in claims):
         return "the replication has no block PVC. If they were deleted with the application, recover them first"
     # Without a point, neither site could be promoted afterwards.
@@ -146,6 +153,7 @@ def _check_demotion(
     A planned demotion requires that the other site can take over with all data. A forced one gives up this site's newer
     writes, so it is held back if this site looks like the one that should stay primary.
     """
+    # Only a PVC that is bound to a PersistentVolume has data that the other site could miss.
     bound = [each for each in claims if each.bound_to]
     # This site is a primary that is neither superseded, failing nor changing its role.
     is_working = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)

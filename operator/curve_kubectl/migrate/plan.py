@@ -22,6 +22,12 @@ All of this works through the `claimRef` of a PersistentVolume, which Kubernetes
 `_start` points the source's `claimRef` at a temporary PVC in Curve's namespace. The user's PVC thereby loses its
 volume, so no pod can start with it. The copy can be trusted only while the source stays *held* in this way. A PVC's
 volume and class are immutable, so `_switch` has to delete the PVC and create it again.
+
+If something else gives the source back to the PVC, a pod may write to it after the copy. When that is noticed too late
+to cancel, the source is marked as *diverged*, and the user must choose between it and the copy.
+
+`observed.labelled` are the volumes with this PVC's migration label: the source, a reserved destination, and the *old*
+volumes, which are the retained sources of earlier migrations.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The MDS component: one StatefulSet without persistent data, because the MDS stores its state in etcd."""
+"""The MDS component: one StatefulSet without persistent data, because the MDS stores its state in etcd.
+
+This module implements `components.base.Component`, through which the cluster's planner calls it. The MDS has no
+directories on the nodes, so `WIPE_OPTION` and `host_paths` are empty.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,11 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    """Plan the next step of the MDS's rollout, and return whether it serves and whether the rollout is done.
+
+    `earlier` has the same for etcd. The MDS is created only once etcd serves (`creation_blocker`), and its healthy pods
+    are restarted only once the rollout of etcd is done (`gate`). One ready pod is enough to serve.
+    """
     settings = context.settings
     observed = context.observed
     known = {node.name for node in observed.nodes}
@@ -171,5 +180,6 @@ def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
     if settings.mds.keys_secret:
         config["encryption_keys"] = ENCRYPTION_KEYS
     if settings.tls:
+        # Without `require_role`, a certificate that names no role would count as an administrator's.
         config |= {"tls": TLS, "require_role": True}
     return dump(merge(config, settings.mds.pods.config))

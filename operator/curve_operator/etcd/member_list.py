@@ -3,6 +3,9 @@
 etcd decides who is a member. This list adds where each member's data is and how the member may start. Names are never
 reused, so a new member never finds the directory, PVC or pod of an earlier one.
 
+An administrator can replace all members with one of two annotations on the CurveCluster. `recreate-etcd` starts an
+empty etcd after a loss of the quorum. `etcd-members` names the members of a deleted cluster, to start from their data.
+
 The field names of the dataclasses are the stored JSON keys and must not change.
 """
 
@@ -50,7 +53,11 @@ class Member:
 
 @dataclass(frozen=True)
 class FormerMember:
-    """A removed etcd member whose data still exists. If `kept` is set, the data stays until the cluster is wiped."""
+    """A removed etcd member whose data still exists.
+
+    If `kept` is set, the data stays until the cluster is wiped, because it may be the last copy of an etcd's contents.
+    That is the case, for example, for the members that an annotation has replaced.
+    """
 
     name: str
     node: str
@@ -63,7 +70,8 @@ class MemberList:
     """The current and former etcd members, and the state of operations that span several reconciles.
 
     Attributes:
-        shunned: For each node on which a new member failed to join, the time of the failure.
+        shunned: For each node on which a new member failed to join, the time of the failure. New members avoid such
+            a node for a while.
         lost_since: Since when etcd has had no quorum.
         origin: The confirmation token with which etcd was last recreated.
         defragmented: When a member was last defragmented.
@@ -117,6 +125,7 @@ def load_or_rebuild(settings: ClusterSettings, observed: ObservedCluster) -> Mem
     )
     learners = {each.name for each in status.etcd_members if each.state == "Learner"}
     nodes = {each.name: each.node for each in status.etcd_members}
+    # Each member has a StatefulSet of its own name. It adds a member that the status lacks, unless it is stopped.
     for item in observed.workloads("etcd"):
         if item.spec.replicas != 0:
             nodes[item.name] = data_node(item)

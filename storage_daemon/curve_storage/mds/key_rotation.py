@@ -4,15 +4,17 @@ A restore of the metadata may have only one copyset's copy of a volume's key, so
 copies are replaced. Each step can be repeated by the next leader:
 
 1. Commit the new record, with the old master key as `WrappedKey.previous`.
-2. Record the facts.
+2. Record the facts. They include the wrapped key, so they are one of the copies that need the old master key.
 3. Send the key record to every copyset with a chunk of the volume. Later segments get the new record anyway.
-4. Commit the record without `previous`. Only then can another rotation begin, unless the new key is lost.
+4. Commit the record without `previous`, which shows that no copy needs the old master key any more. Only then can
+   another rotation begin, unless the new key is lost.
 
 For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
 step 3 and reports it; see `fs.admin.lifecycle.store_key_record`.
 
 A *key record* is the wrapped data key in the form that the copysets store (`state.key_records`). The *facts* are the
-copy of the volume's records that two of them keep (`volumes.facts`).
+copy of the volume's records that two of them keep (`volumes.facts`). A restore uses the newest key that it finds in
+either, so a crash between steps 2 and 3 is harmless.
 """
 
 from __future__ import annotations
@@ -76,7 +78,12 @@ class KeyRotation:
                 await gather_all([self._finish(entry) for entry in entries])
 
     async def record_active_key(self) -> None:
-        """Store which master key is active, so that a leader with an outdated keyring encrypts nothing new."""
+        """Store which master key is active, so that a leader with an outdated keyring encrypts nothing new.
+
+        etcd has a counter for each key that has been active, named after its fingerprint, and the highest one marks the
+        active key. `activation` returns that name with a value above all others, and `skip` raises the counter to it.
+        No data key is wrapped again before this is stored.
+        """
         if (counter := self._context.master_keys.activation(self._context.tables)) is not None:
             await self._context.state.skip(*counter)
 
@@ -120,6 +127,7 @@ class KeyRotation:
                 continue
             for key in copysets:
                 records[key][entry.id] = record
+        # The senders share this iterator, so each copyset is taken by one of them.
         remaining = iter(records)
 
         async def send() -> None:

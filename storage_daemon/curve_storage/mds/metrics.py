@@ -1,4 +1,12 @@
-"""The Prometheus metrics of the MDS. Only the leader describes the cluster, so sums over all members are correct."""
+"""The Prometheus metrics of the MDS. Only the leader describes the cluster, so sums over all members are correct.
+
+The values are read from the MDS's records at each scrape. A *survey* lists the copysets that have a problem. Taking it
+can be slow, so a scrape does that in steps (`prepare_samples`), whereas `samples` cannot wait and takes it at once.
+
+A clone *shares* the data of the snapshots in its `sources`, until *flattening* has copied that data into it. A *hidden*
+snapshot exists only for such clones. A volume is *charged* the space that counts against its pool (`view.ledger`), and
+its *facts* are the copy of its records that copysets keep for a restore of the metadata.
+"""
 
 from __future__ import annotations
 
@@ -153,6 +161,7 @@ class MdsMetrics(ScrapeCollector):
             self._early_purges.inc()
         if name in _SNAPSHOT_EVENTS:
             self._snapshot_events.labels(name).inc()
+        # These events are the outcomes of the schedulers' operations, and unrelated to the Kubernetes operator.
         if name.startswith("operator_"):
             self._operations.labels(name.removeprefix("operator_")).inc()
 
@@ -171,12 +180,15 @@ class MdsMetrics(ScrapeCollector):
             return
         context = term.context
         survey = survey or term.surveyor.take_at_once()
+        # Other tasks may run at each `yield`. The samples of the cluster are therefore collected first, from one state
+        # of the records. Only those of the volumes are computed as they are consumed.
         samples = list(_sample_health(term, survey))
         # The records may be inconsistent with each other during a restore.
         if term.restore.status:
             yield from samples
             return
         now = context.clock.monotonic()
+        # Only the disks of the view are used, so it needs no running moves and no copysets to examine.
         view = build_view(context.tables, context.monitor, {}, now=now, per_node=1, suspects=())
         samples += [*_sample_totals(term), *_sample_snapshots(term), *_sample_disks(context, view, now)]
         healthy_replicas = {}
@@ -271,6 +283,7 @@ def _sample_volumes(term: LeaderTerm, healthy_replicas: dict[CopysetKey, int]) -
             yield _VOLUME_ENCRYPTED.sample(1, *labels)
         if (usage := term.space.ledger.usage(entry.id)) is not None:
             yield _VOLUME_ALLOCATED.sample(usage.allocated, *labels)
+            # Only a clone or a volume that has had a snapshot has a snapshot number.
             if entry.sn:
                 yield _VOLUME_HELD.sample(usage.held, *labels)
                 yield _VOLUME_HELD_LIMIT.sample(snapshot_space.limit_of(entry.size, entry.labels), *labels)
@@ -290,6 +303,7 @@ def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:
     ready = sum(map(tables.count_snapshots, tables.snapshots))
     yield _SNAPSHOTS.sample(ready, "ready")
     yield _SNAPSHOTS.sample(sum(map(len, tables.snapshots.values())) - ready, "hidden")
+    # `layered` has the volumes that are clones or have had a snapshot.
     dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
     yield _CLONES.sample(sum(not entry.flattening for entry in dependent), "sharing")
     yield _CLONES.sample(sum(entry.flattening for entry in dependent), "flattening")

@@ -9,6 +9,10 @@ the volume either, it serves a `FencedDevice`, which fails all I/O.
 
 A *shared* volume is attached to several nodes, of which one at a time, the *owner*, may write. `Acquire` makes this
 node the owner.
+
+The base class `Worker` calls `_open`, then `_serve`, and `_close` before the process exits. In an upgrade the successor
+is started with `--standby`: it waits between the first two steps, while its predecessor still serves. On kernels that
+cannot resend requests, a process saves its unanswered ones in a file for its successor.
 """
 
 from __future__ import annotations
@@ -88,6 +92,7 @@ class VolumeProcess(Worker):
                     )
                     reason = error if isinstance(error, Fenced) else Fenced(error.what, where=error.where)
                     return FencedDevice(arguments.size, reason)
+                # Retry if the error is transient. A successor always retries, because the mount depends on it.
                 await self._pause_or_raise(error)
 
     async def _open_shared(self) -> SharedVolume:
@@ -95,7 +100,8 @@ class VolumeProcess(Worker):
 
         shared = await SharedVolume.open(self._cluster, self._arguments.volume_id, self._arguments.epoch)
         self._encrypt_saved_requests(await shared.fetch_data_key())
-        # On standby, this process and its predecessor would keep fencing each other's sessions.
+        # A shared volume opens a new session whenever it is fenced. On standby, this process and its predecessor would
+        # keep fencing each other, so the first session is left to `_serve`.
         if not self._arguments.standby:
             await shared.wait_for_session()
         self._shared = shared
@@ -157,6 +163,7 @@ class VolumeProcess(Worker):
         self._exit_for_successor()
 
     def _is_mounted(self) -> bool:
+        """Return whether the loop device has a mounted file system, which this process must serve after SIGTERM."""
         # The control socket is `volumes/<id>/control.<generation>`.
         store = StateStore(self._arguments.control.parents[1])
         volume_id = self._arguments.volume_id

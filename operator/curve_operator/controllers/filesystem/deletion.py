@@ -5,6 +5,11 @@ accepted the loss of data with an annotation. Unless the file system uses S3, it
 each of its stores. Other file systems may depend on those: the ones in `sharing` were created in them, and `guests`
 were given one as a further store. A *restore* is that of a metadata backup, after which the volumes may hold file
 systems that the MDS does not know.
+
+`observed.reported` is what the cluster has answered. Its `record` is whichever file system has this name in the MDS,
+and `own_record` returns that only if it has this resource's store and cluster. `observed.volume` is the volume of the
+first store. `is_from_other_cluster` means that the file system was created in an earlier cluster of the same name,
+which counts as gone.
 """
 
 from __future__ import annotations
@@ -125,6 +130,8 @@ def plan_teardown(
         if to_delete:
             plan.wait_for(f"file system {names.abbreviate([each.name for each in to_delete])} to be deleted")
             return
+    # Without a confirmation, an error has already blocked the deletion in `find_deletion_blockers`. With one, the MDS
+    # gets some time to return, so that a short outage leaves no data behind.
     waited = now - parse_time(observed.resource.metadata.deletion_timestamp)
     if reported.error and observed.cluster_resource is not None and waited < MDS_TIMEOUT:
         plan.wait_for(reported.error)
@@ -149,6 +156,7 @@ def plan_teardown(
     name_conflict = reported.record is not None and not desired.confirmed
     for item in reversed(list(observed.objects)):
         plan.add(Delete(type(item), item.name, "the file system is being deleted"))
+    # Plan the removal of each additional store. The result says whether anything of it is left to wait for.
     left = [
         added_stores.plan_removal(observed, number, now, plan, keep_volume=name_conflict or not is_cluster_reached)
         for number in sorted({*observed.added_objects, *reported.added_volumes})

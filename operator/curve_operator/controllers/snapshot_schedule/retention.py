@@ -1,6 +1,11 @@
 """Decide which of a schedule's VolumeSnapshots have expired.
 
-Each PersistentVolume has a history of its own, so a PVC that is created again never displaces its predecessor.
+A *run* is one scheduled time, at which the schedule takes a VolumeSnapshot of each PVC. The *history* of a
+PersistentVolume is the list of its snapshots. Each has its own, so a PVC that is created again never displaces its
+predecessor.
+
+Depending on its class, a VolumeSnapshot is a local snapshot or a *backup*. A backup first fixes its instant (`taken`),
+and becomes ready only when its upload has finished.
 """
 
 from __future__ import annotations
@@ -55,7 +60,8 @@ class Ages:
     """Computes the age of timestamps without trusting a clock that has jumped.
 
     Attributes:
-        restarted: The time of the last jump, or "". Nothing counts as older, so a jump never deletes anything early.
+        restarted: When the schedule last noticed a jump of the clock, or "". No age counts from before that time, so a
+            jump forward never deletes anything early.
     """
 
     now: datetime
@@ -104,6 +110,7 @@ def parse_snapshot(item: VolumeSnapshot) -> ScheduledSnapshot | None:
         class_name=item.spec.volume_snapshot_class_name[:MAX_VALUE_LENGTH],
         created=item.metadata.creation_timestamp,
         ready=ready,
+        # Kubernetes reports the wait for the other snapshots of a set as an error, although nothing has failed.
         error="" if ready or WAITING_FOR_SET in error else error[:MAX_MESSAGE_LENGTH],
         taken=item.status.creation_time,
         set_key=annotations.get(SET_ANNOTATION, "")[:MAX_VALUE_LENGTH],
@@ -116,8 +123,8 @@ def parse_snapshot(item: VolumeSnapshot) -> ScheduledSnapshot | None:
 def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[ScheduledSnapshot]:
     """Return the snapshots of one volume that can be deleted: ready ones beyond the newest `keep`, and failed ones.
 
-    `history` is ordered oldest first. Failed snapshots do not count towards `keep`. The newest snapshot is never
-    returned, and neither is a failed backup that may be uploading again.
+    `history` is ordered oldest first. Failed snapshots do not count towards `keep`, which is at least 1. The newest
+    snapshot is never returned, and neither is a failed backup that may be uploading again.
     """
     ready = [each for each in history if each.ready]
     # These are the snapshots after the last ready one. One with `taken` has begun to upload.

@@ -15,6 +15,8 @@ The class connects these components, each of which has its own module:
 - `change` computes the steps of a membership change. While both the old and the new voters are needed for a quorum,
   `membership.outgoing` has the old ones.
 - `slow_disk` detects that the leader's disk is far slower than those of its followers.
+
+An idle group *hibernates*: it sends no heartbeats until `wake`. "The dissertation" is Diego Ongaro's on Raft.
 """
 
 from __future__ import annotations
@@ -84,6 +86,7 @@ class Leadership:
     def begin(self) -> None:
         """Start leading by appending a no-op, which allows entries of earlier terms to commit (dissertation §3.6.2)."""
         self.since = self.active_at = self.clock.now
+        # Forget the `no_lease_before` of an earlier term, which may lie in the future after a transfer.
         self.reads.lease_floor = 0
         self.replication.begin()
         self._append(NOOP, b"")
@@ -192,7 +195,8 @@ class Leadership:
     def may_read(self, now: float, single_voter_expiry: float) -> bool:
         """Return whether the leader lease allows a read from local state at `now`, without contacting the followers.
 
-        `single_voter_expiry` is the end of the lease if the leader is the only voter.
+        `single_voter_expiry` is the end of the lease if the leader is the only voter, which has no replies to renew it.
+        The core derives it from its last tick, so that it notices a pause of the process before the next read.
         """
         # Until its own no-op is applied, the leader's state may lack entries that an earlier leader has committed.
         if self.log.applied < self.replication.term_start or self.transfer.closed:

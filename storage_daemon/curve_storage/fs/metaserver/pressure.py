@@ -1,10 +1,14 @@
 """Keep the quota directories with the most metadata from filling a metaserver, which would stop all the others.
 
 The leader of a copyset applies these rules before it proposes a command. Its followers report how full their disks are
-in the notice, a number that each of their Raft frames carries.
+in the *notice*, a number that each of their Raft frames carries.
 
 *Pressure* is 0 until a disk is nearly full, and rises to 100 as the rest is used. A disk *lacks headroom* if it is the
 node's boot disk, and more metadata would bring the kubelet close to evicting pods.
+
+Under pressure, a request is refused if it would make a quota directory grow (`find_exceeding`) that is already above
+`directory_limit`, unless that directory is the only one (`has_neighbours`). Writes to its existing files are refused
+only if it `is_fragmented`. While a disk is full or lacks headroom, `when_full` applies to all directories instead.
 """
 
 from __future__ import annotations
@@ -46,8 +50,8 @@ def notice_of(store: MetaStore) -> int:
     """Return the number with which a metaserver tells the others, in its Raft messages, how full its disk is."""
     if store.lacks_headroom:
         return LACKS_HEADROOM
-    # Only a boot disk is reported. A follower with a disk of its own pauses when that is full, and the others continue
-    # without it.
+    # A follower cannot refuse an entry, so the leader must keep it from filling a boot disk, which the node needs too.
+    # A disk of its own is not reported: the follower pauses when that is full, and the others continue without it.
     return store.pressure << 1 if store.is_node_disk and not store.full else 0
 
 
@@ -71,7 +75,8 @@ def directory_limit(used: int, pressure: int) -> int:
 
 
 def when_full(command: Command) -> WhenFull:
-    """Return what happens to a command while a disk is full."""
+    """Return what happens to a command while a disk is full: it runs, waits, fails or is declined."""
+    # SetXattr without a value removes the attribute, which frees space.
     is_removal = isinstance(command, SetXattr) and command.value is None
     return WhenFull.RUN if is_removal else command.traits.when_full
 
@@ -111,6 +116,8 @@ def _find_neighbour(stores: Iterable[KeyReader], filesystem: int, quota_dir: int
     for store in stores:
         for prefix in iter_prefixes(store):
             found = store.scan(prefix + keys.QUOTA_DIR, prefix + keys.prefix_end(keys.QUOTA_DIR), _MAX_EXAMINED)
+            # A partition's key prefix begins with the ID of its file system. In another one, the same inode number is a
+            # different directory, and 0 matches none.
             own = quota_dir if int.from_bytes(prefix[:4]) == filesystem else 0
             directories = (decode_quota_dir(value) for _, value in found)
             if len(found) == _MAX_EXAMINED or any(each.is_attached and each.ino != own for each in directories):
@@ -123,6 +130,7 @@ def _growing_directory(partition: Partition, request: GrowingRequest) -> int:
     if isinstance(request, BaseCommand) and when_full(request) is WhenFull.RUN:
         return 0
     match request:
+        # A mount asks for a write budget, the amount that it may write, before it adds data to files.
         case GetWriteBudget() | AddSnapshotPage():
             return request.quota_dir
         # This is the poll of a mount with a write lease, under which it can add files without asking.

@@ -5,7 +5,11 @@ does that work between two calls to this module (see `fs.admin.lifecycle`). The 
 after a crash.
 
 To *publish* a file system to a node is to allow that node to mount it. A *key record* is the file system's data key,
-wrapped with a master key, in the form that its partition 0 also stores (`state.key_records`).
+wrapped with a master key (`state.key_records`). Partition 0 stores a copy, so that the key survives a loss of etcd.
+
+`record.store` is the file system's first object store, in which the names of its objects begin with `record.prefix`.
+Stores that were added later are listed in the *store table*, of which the MDS has only a copy. The last
+`record.pending_partitions` of its partitions are reserved: they have a copyset, but may not be formatted yet.
 
 A restore of the metadata can leave two kinds of incomplete records. A file system that was created after the backup has
 only a *finding*, a notice for the administrator, until `adopt` supplies its name and store. A mount that was made after
@@ -207,6 +211,7 @@ class FilesystemRegistry:
             record = self._context.tables.filesystems.get(filesystem_id)
             if record is None or (key := record.data_key) is None:
                 return
+            # `previous` names the old master key for as long as partition 0 may have a copy that needs it.
             if key.previous and key_record == key_records.encode(record):
                 await self._context.state.commit(replace(record, data_key=replace(key, previous="")))
                 self._context.on_event("data_key_rewrapped", {"filesystem": record.name, "master_key": key.master})

@@ -7,6 +7,10 @@ that store more than their size.
 A *layer* is a file on a chunkserver with the blocks of a chunk that were written after a snapshot, or to a clone. A
 *tenant* is the namespace of a volume's PVC, or else its owner. Each tenant has a *share* of the trash that others
 cannot purge (`view.trash`).
+
+A clone shares the data of snapshots of other volumes, its *sources*. To *flatten* it is to copy that data into it,
+after which it no longer keeps its sources from being freed. A *hidden* snapshot exists only for its clones. A deleted
+volume is charged an *estimate*, all of its segments, until it has been measured again.
 """
 
 from __future__ import annotations
@@ -130,6 +134,8 @@ class SpaceMeter:
             _, purgeable = trash.choose_to_purge(ledger, pool.name, capacity, charged)
             limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
             short = {disk for disk in disks if used_fractions[disk] > limit}
+            # Block the volumes with the largest excess, until that adds up to the overcommitment which purging would
+            # leave.
             if short and (chosen := choose_volumes(excess, charged - purgeable - capacity)):
                 volumes += chosen
                 reserved |= short
@@ -198,6 +204,7 @@ class SpaceMeter:
         record = self._tables.copysets.get(key)
         context = self._context
         if record is not None and context.monitor.is_available(record, context.clock.monotonic()):
+            # Volume 0 asks for all volumes of the copyset.
             meta = msgspec.msgpack.encode(VolumeRequest(group_id(*key), 0))
             work = self._tables.chunks_in[key] * _SECONDS_PER_CHUNK
             with suppress(CurveError):
@@ -217,8 +224,9 @@ class SpaceMeter:
             entry = self._tables.entries.get(volume)
             if entry is None or usage.unannounced_sn <= entry.sn or entry.pending_clone or self._tables.restore:
                 return
-            # The cut lets the writer forge another number, so it must wait while the layers of earlier ones pile up.
-            # Permitted snapshots can exceed the limit by the volume's size for a backup, and again by overwriting.
+            # The cut lets the writer forge another number, and each one can add layers. It is therefore withheld while
+            # the volume holds more than genuine snapshots could. A backup may still take one at the limit plus the
+            # volume's size, and overwriting the volume afterwards adds that size again.
             if usage.held > snapshot_space.limit_of(entry.size, entry.labels) + 2 * entry.size:
                 return
             version = context.next_epoch(entry.cut_version)
@@ -260,7 +268,7 @@ class SpaceMeter:
         claim = entry.labels.get(CLAIM_LABEL)
         name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
         snapshot_space.check_limit(name, held, entry.size, entry.labels, for_backup=for_backup)
-        # A backup deletes its snapshot when it ends, so these two limits do not apply to it.
+        # A backup deletes its snapshot when it ends, so the two checks below do not apply to it.
         if not for_backup:
             self._check_deleted_volumes(entry, name)
             self._check_pool(entry, name, own)
@@ -269,6 +277,8 @@ class SpaceMeter:
         """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
         tenant = tenant_of(entry.owner, entry.labels)
         totals = self._space.ledger.totals(entry.pool, tenant)
+        # `kept` is what the tenant's deleted volumes store for snapshots and clones in use. `limit` is the sum of the
+        # limits of its existing volumes.
         if totals.kept > totals.limit:
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone of {name}: the snapshots of the deleted volumes of its "

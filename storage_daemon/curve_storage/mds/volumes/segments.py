@@ -3,6 +3,9 @@
 A segment's *index* is its position in the volume, in GiB. A restore of the metadata has *skipped* copysets if it has
 continued without some that did not answer. Those may hold segments that the records lack, so "not allocated", which a
 client reads as zeros, cannot be answered until an administrator has resolved that.
+
+A volume's *epoch* increases with each new writer. To *fence* is to tell copysets the epoch, after which they reject the
+writes of earlier ones.
 """
 
 from __future__ import annotations
@@ -77,6 +80,8 @@ class Segments:
         tables = self._context.tables
         segment = tables.segments_of(entry.id).get(offset // SEGMENT_SIZE)
         incomplete = restore_findings.incomplete_segments(tables, entry.id)
+        # A recorded segment is uncertain too if the restore found only some of its chunks. Its record then names
+        # substitute copysets for the others.
         is_uncertain = restore_findings.has_skipped(tables) if segment is None else segment.first_chunk in incomplete
         if is_uncertain:
             raise Unavailable(
@@ -108,6 +113,8 @@ class Segments:
         """
         volume = entry.id
         limit = min(timeout, self._context.config.fence_timeout)
+        # Finish fencing the existing segments, in case that was interrupted. `_fence_new` relies on their copysets
+        # having the epoch.
         entry = await self._attachments.fence(entry, timeout)
         pool, copysets = self.choose(entry)
         with self._pools.allocating_in(pool.id):
@@ -116,7 +123,8 @@ class Segments:
             await self._fence_new(entry, sorted(set(copysets)), timeout)
             await self._facts.send_key(entry, sorted(set(copysets)), limit)
             # Only a clone or a volume that has had a snapshot has a snapshot number, and a list of snapshots (its cut)
-            # to send. Its facts, the copy of its records in the copysets, must never be older than a cut.
+            # to send. Its facts, the copy of its records in the copysets, go first. A restore of the metadata rebuilds
+            # the volume from them, and must not end up with an older list of snapshots than a copyset has.
             if entry.sn:
                 await self._facts.record(volume, limit)
                 await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
@@ -126,8 +134,10 @@ class Segments:
                 pool=pool.id,
                 first_chunk=chunk_ids.first_chunk(await chunk_ids.reserve(self._context), index),
                 copysets=pack_ids([copyset for _, copyset in copysets]),
+                # Snapshots with a lower number do not include the segment.
                 born=entry.sn,
             )
+            # A copyset rejects commands for a chunk until it is told to which volume the chunk belongs.
             await self._allocations.announce(volume, [segment], limit, unrestored=unrestored)
             await self._context.state.commit(segment)
         return segment
@@ -202,6 +212,7 @@ class Segments:
                 where=where,
                 todo="Start the chunkservers that `curve status` reports as down",
             )
+        # The chunks are striped over `width` copysets, round robin.
         width = self._context.config.copysets_per_segment
         chosen = self._allocator.choose(weights, width)
         return pool, [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
@@ -227,6 +238,7 @@ class Segments:
             healthy = tuple(
                 member for member, disk in zip(record.members, disks, strict=True) if disk is not DiskState.ERROR
             )
+            # Without a majority of healthy members, the copyset cannot commit a write.
             if 2 * len(healthy) <= len(disks):
                 continue
             for member in healthy:

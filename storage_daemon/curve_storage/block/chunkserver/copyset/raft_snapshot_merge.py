@@ -4,6 +4,9 @@ A Raft snapshot is a copy of a replica for a member that cannot catch up from th
 of which the receiver has an older version, the sender may send the checksums of all blocks, but the data of only the
 changed ones. It knows from the log that the others have not changed. Their checksums are compared only to detect local
 corruption.
+
+A chunk file consists of a header page, a table with the checksum of each block, and the data from `DATA_START` on. An
+entry of 0 means that the block has no checksum, so a checksum that happens to be 0 is stored as 1.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ class ChunkMerger:
     Args:
         handle: The new file.
         head: The new file's header page and checksum table, which are filled in as they arrive.
-        check_not_overtaken: Raises Aborted if the old file may be newer than the snapshot.
+        check_not_overtaken: Raises Aborted if the old file may be newer than the snapshot. That happens if a new leader
+            with a longer log has sent the missing entries during the transfer.
     """
 
     def __init__(
@@ -117,6 +121,7 @@ def _copy(old_file: ChunkFile, handle: FileHandle, first: int, table: memoryview
         DiskFailed: A read or write failed.
     """
     data = memoryview(old_file.read_blocking(first * BLOCK_SIZE, len(table) * BLOCK_SIZE))
+    # One checksum of the whole run is enough if it matches. Otherwise find out which blocks differ, if any.
     if crc32c(data) != combine_checksums(table):
         blocks = [data[start : start + BLOCK_SIZE] for start in range(0, len(data), BLOCK_SIZE)]
         if bad := [first + at for at, entry in enumerate(table) if (crc32c(blocks[at]) or 1) != entry]:

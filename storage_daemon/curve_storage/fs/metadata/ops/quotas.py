@@ -6,6 +6,10 @@
 Partition 0 has the root directory, but a quota directory can be in any partition. If it is in another one, the root has
 only a *referral* to that partition (see `referrals`), and the client repeats its request there. The usage of a quota
 directory also counts towards the quota of the file system, unless the directory is in the trash.
+
+*Usage* is what counts towards a quota. *Space* is all that a directory keeps in storage, including the data in its
+trash and snapshots. A mount with a write *lease* changes a directory locally and sends the changes later.
+`require_no_leases` raises LeaseConflictError until such leases have ended.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ def get_by_name(partition: Partition, name: bytes) -> QuotaDirectory:
 
 
 def list_page(partition: Partition, query: ListQuotaDirectories) -> list[QuotaDirectory]:
-    """Return one page of the quota directories."""
+    """Return one page of the quota directories or, with `query.removed`, of the records that `destroy` has left."""
     kind = keys.REMOVED_QUOTA_DIR if query.removed else keys.QUOTA_DIR
     found = partition.scan(keys.key(kind, query.after + 1), keys.prefix_end(kind), MAX_PAGE_ITEMS)
     return [decode_quota_dir(value) for _, value in found]
@@ -56,6 +60,7 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
     assert root is not None
     # The requested group applies even if the file system's root is setgid, which otherwise passes its group on.
     root.uid, root.gid = request.uid, request.gid or root.gid
+    # Here `root` is the new directory. A quota directory is recognized by being its own `quota_dir`.
     root.quota_dir = root.ino
     quota_dir = QuotaDirectory(
         root.ino, request.name, QuotaUsage(root.charged_bytes, 1, request.max_bytes, request.max_files)
@@ -80,7 +85,8 @@ def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
         partition.store_quota_dir(quota_dir)
     else:
         destroy(partition, quota_dir.ino)
-    # If the directory is a clone, it can no longer take over the snapshot usage of a deleted source.
+    # What snapshots keep of a deleted directory counts towards the limits of one of its clones, its successor. If this
+    # directory is a clone, it can no longer have that role.
     successors.unregister(partition, quota_dir)
     directories.detach_from_root(partition, quota_dir.name, request.time)
     partition.charge_quota(root, -quota_dir.usage.bytes, -quota_dir.usage.files)
@@ -91,6 +97,7 @@ def destroy(partition: Partition, ino: int) -> None:
     """Queue the contents of a quota directory that has lost its name for removal.
 
     The directory remains the owner of the space that is charged to it, which its snapshots may hold for a long time.
+    Its record is kept as REMOVED_QUOTA_DIR meanwhile, so that reports of the space can still name it.
     """
     key = keys.key(keys.QUOTA_DIR, ino)
     if (record := partition.get(key)) is not None and partition.space(ino) != SpaceUsage():

@@ -3,6 +3,15 @@
 An entry stands for one removed name, or for a whole deleted quota directory. The entries of names are also indexed by
 quota directory and by name. If a name is removed again, the earlier entry becomes an *old version*, which is purged
 first when space is short.
+
+The partition has these kinds of keys:
+
+    TRASH id                    the entry of a removed name
+    TRASH_INDEX quota_dir id    the same entries by quota directory, without a value
+    TRASH_NAME parent name      the ID of the newest entry of a file with this name
+    OLD_VERSION quota_dir id    marks an old version
+    TRASHED_QUOTA_DIR id        the entry of a deleted quota directory, which has no index
+    PURGED parent               a directory's newest purged entry, by which a restore can tell that it is incomplete
 """
 
 from __future__ import annotations
@@ -31,8 +40,10 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
         parent=parent.ino,
         name=name,
         is_directory=inode.is_directory,
+        # The entry of a quota directory has the size of all its files.
         size=partition.space(inode.ino).live if inode.ino == inode.quota_dir else inode.used_bytes,
         time=time,
+        # Unlike the wall-clock `time`, the partition's clock is not moved far by an outage or by a wrong clock.
         clock=state.clock,
         parent_mtime=parent.mtime,
         mtime=inode.mtime,
@@ -43,7 +54,9 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
     partition.put(keys.key(keys.TRASH, entry.id), encode(entry))
     partition.put(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id), b"")
     partition.space_change(entry.quota_dir).trash_entries += 1
+    # A long name still takes space on the metaserver, so it stays charged to the quota directory.
     partition.count_name(entry.quota_dir, name, 1)
+    # This keeps the inode and its data from being removed when its last name is gone.
     inode.trash_links += 1
     if not entry.is_directory:
         name_key = keys.key(keys.TRASH_NAME, parent.ino) + name

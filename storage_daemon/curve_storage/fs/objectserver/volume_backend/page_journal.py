@@ -15,6 +15,9 @@ The *index* is the SQLite database that records where each object is on the volu
 permanent place there. The *superblock* is block 0, and the journal begins at block 1. `layout.lap` is the length of a
 lap in blocks, whereas `superblock.lap` is the lap ID. The journal is longer than a lap only so that a single large
 record fits.
+
+The volume is divided into *stripes*, each of which holds `layout.index` consecutive pages of the index. The superblock
+has a *backup* at `layout.backup`, which is kept up to date and is used if block 0 is unreadable.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ class PageJournal:
 
     Attributes:
         count: The length of the index in pages.
+        key: The superblock's key, which authenticates the footers from which a lost index is rebuilt.
     """
 
     def __init__(self, device: Device, superblock: Superblock) -> None:
@@ -183,6 +187,8 @@ class PageJournal:
 
         The result is discarded if the journal starts over during the read, so check with `get` afterwards.
         """
+        # Read the aligned group of pages that contains this one. It must end with the stripe's pages, because the next
+        # page is not adjacent on the volume.
         within = number % self.layout.index
         before = self._superblock
         first = number - within % _READ_AHEAD_PAGES
@@ -281,7 +287,8 @@ class PageJournal:
     async def begin_stripe(self, stripe: int) -> None:
         """Put a stripe (a section of the volume) into use by writing a copy of the superblock at its start.
 
-        Call this before anything else is written to the stripe.
+        Call this before anything else is written to the stripe. The copy is never updated. It shows that a volume whose
+        beginning was lost is not blank, and preserves the key for a rebuild of the index.
         """
         await self._device.write(stripe * self.layout.stripe, self._superblock.encode())
 
