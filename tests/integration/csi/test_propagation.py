@@ -24,13 +24,14 @@ for name in reader writer raw staged; do findmnt -n -o VFS-OPTIONS "$PWD/kubelet
 cat kubelet/reader/file
 """
 PLUGIN = """
-import asyncio
+import asyncio, os
 from curve_csi.host import mounts
 from curve_storage.system import mountinfo
+kubelet = os.path.abspath("kubelet")
 before = len(mountinfo.mounts())
-asyncio.run(mounts.bind("kubelet/staged", "kubelet/reader", True))
-asyncio.run(mounts.bind("kubelet/staged", "kubelet/writer", False))
-asyncio.run(mounts.bind("kubelet/staged/device", "kubelet/raw", True))
+asyncio.run(mounts.bind(f"{kubelet}/staged", f"{kubelet}/reader", True))
+asyncio.run(mounts.bind(f"{kubelet}/staged", f"{kubelet}/writer", False))
+asyncio.run(mounts.bind(f"{kubelet}/staged/device", f"{kubelet}/raw", True))
 assert len(mountinfo.mounts()) == before + 3
 """
 
