@@ -12,11 +12,11 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.block.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
