@@ -1,4 +1,8 @@
-"""The client of the snapshotclone service, which makes and restores backups, and copies block volumes."""
+"""The client of the snapshotclone service, which makes and restores backups, and copies block volumes.
+
+A backup normally takes its own snapshot. To back up several volumes as of one instant, the CSI driver instead takes
+their snapshots together beforehand. Each is *reserved* for its backup, which finds it under `reserved_name`.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +40,11 @@ def reserved_name(backup_name: str) -> str:
 
 
 def name_tag(backup_name: str) -> bytes:
-    """Return a four-byte hash of a backup's name, which is part of its ID, to find it without reading its index.
+    """Return a four-byte hash of a backup's name, which becomes part of the backup's ID.
 
-    Only a name that contains a UUID has a tag, as those from Kubernetes do. Other names could be guessed from it.
+    The name itself is stored in the backup's index. With the tag, a search by name can rule out most backups by their
+    IDs, without reading that index. Only a name that contains a UUID has a tag, as those from Kubernetes do, because
+    other names could be guessed from the hash.
     """
     return hashlib.sha256(backup_name.encode()).digest()[:4] if _UUID.search(backup_name) else b""
 

@@ -22,6 +22,7 @@ _POLL_INTERVAL = 0.5
 
 async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
     """Download an etcd snapshot through the MDS and write it to `file`. Raise CurveError or OSError on failure."""
+    # The random ID tells the MDS which requests belong to the same download.
     backup_id = secrets.randbits(64)
     offset = 0
     while (piece := await mds.metadata.Backup(pb.BackupRequest(id=backup_id, offset=offset))).data:
@@ -36,6 +37,8 @@ async def load(
     """Upload a backup's etcd key-value `pairs` to the MDS and start a restore, which the MDS completes on its own.
 
     The pairs replace the cluster's records in etcd. Pass none if etcd itself has already been restored from the backup.
+    `force` replaces the metadata even if it appears to be up to date. The MDS then recovers what is newer than the
+    backup from the copysets, and with `skip_unreachable` does not wait for those that do not respond.
 
     Raises:
         FailedPrecondition, Corruption, InvalidArgument: The restore was rejected, and nothing was changed.

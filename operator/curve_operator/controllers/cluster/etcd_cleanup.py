@@ -1,4 +1,8 @@
-"""Plan the cleanup after former etcd members: first their StatefulSets, then their data."""
+"""Plan the cleanup after former etcd members: first their StatefulSets, then their data.
+
+A *former* member has been removed from etcd, but still has data: on a PVC, or in a directory of its node, which a
+*wipe Job* erases. `membership` is the member list as this reconcile has computed it, and may not be stored yet.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +44,13 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
         if workload is not None and workload.spec.replicas != 0:
             plan.add(Scale(each.name, 0, reason))
         elif observed.pods_of(each.name):
-            # The pod is probably on a failed node. Without its StatefulSet it would break the PodDisruptionBudget.
+            # The pod has not stopped, probably because its node has failed. Keep its StatefulSet, because Kubernetes
+            # cannot compute a PodDisruptionBudget that selects a pod whose controller is gone.
             continue
         elif workload is not None:
             plan.add(Delete(StatefulSet, each.name, reason))
-        # `kept` marks data that may be the last copy of another etcd's. It stays until the cluster is wiped.
+        # `kept` marks data that the present members may not have, as when etcd was recreated with new members. It stays
+        # until the whole cluster is wiped.
         elif each.kept or not may_delete_data:
             continue
         # A member without a node has its data on a PVC.

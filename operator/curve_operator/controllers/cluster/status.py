@@ -4,6 +4,11 @@
 
 The status is also the operator's memory. Later reconciles read from it the cluster's ID, its disks, and whether its
 pools have ever been created. Such fields keep their previous values while the MDS is unreachable.
+
+`observed` is what exists, `layout` is where the daemons should run, and `plan` has the actions and conditions of this
+reconcile. A *slot* is a disk with the chunkserver or metaserver that should run on it. A *removed* daemon still exists
+but is no longer wanted, and is *released* when its StatefulSet is deleted. `settings.problems` are errors in the spec.
+While there are any, or the cluster is paused, the operator only renews certificates.
 """
 
 from __future__ import annotations
@@ -104,6 +109,7 @@ def build_status(
         daemons=Daemons(**counts),
         disks=_disks(_slots_to_report(settings, observed, layout), layout.removed, observed, plan, now),
         metaservers=_disks(_started(layout.metaservers, observed), layout.metaservers_removed, observed, plan, now),
+        # This list only grows, because the directories of these metaservers hold old data and must not be reused.
         metaservers_released=sorted(
             {
                 *(before.metaservers_released),
@@ -211,9 +217,10 @@ def _message(settings: ClusterSettings, phase: str, health: str, waiting: list[s
 
 
 def _pools(observed: ObservedCluster) -> list[PoolStatus]:
-    # A CEL rule reads from this list which pools exist, so it must outlast an outage of the MDS.
+    # A validation rule of the CRD reads from this list which pools exist, so it must outlast an outage of the MDS.
     if not observed.mds.known:
         return observed.status.pools
+    # The MDS has a local pool for each node, named NAME@NODE. The status shows their sum under NAME.
     groups: dict[str, list[PoolView]] = {}
     for item in observed.mds.pools:
         groups.setdefault(split_pool_name(item.name)[0], []).append(item)

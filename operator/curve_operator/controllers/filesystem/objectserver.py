@@ -1,6 +1,9 @@
 """Plan the object servers of one store: two pods, of which one attaches a block volume and the other stands by.
 
 An object server stores a file system's data as objects on a block volume, for clusters that use no S3 bucket.
+
+The pods prefer different nodes, but may share one. `observed.only_node` names the node on which all scheduled pods run,
+and is empty if there is no such single node. Kubernetes does not separate running pods, so `_plan_spread` does.
 """
 
 from __future__ import annotations
@@ -180,6 +183,8 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
         node for node in observed.nodes if node.name != observed.only_node and mds_spread.can_schedule(node, options)
     ]
     standby = others[0]
+    # The replacement may be scheduled on the same node again. Delete the pod only if a node has become available since
+    # it was created, or if enough time has passed for another attempt.
     if free and mds_spread.may_move(standby, options, mds_spread.latest_arrival(free, observed.daemons, now), now):
         why = f"{standby.name} shares its node with the other object server, and {free[0].name} is free"
         plan.add(Delete(Pod, standby.name, why, standby.metadata.resource_version))

@@ -4,6 +4,10 @@ A mount has a *session* with each partition that it uses, which keeps its locks 
 *Staged* writes have been acknowledged, but are still only on the node's disk. An *orphan* is an object that was
 uploaded but never committed to a file. The mount numbers its objects in order, so one number tells a partition which of
 its uncommitted objects are orphans, and which may still be committed.
+
+A *reservation* is quota that a partition has set aside for the mount's staged writes (see `admission`). Requests are
+routed by inode number, whose bits above INO_BITS are the partition's number. A `partition_ino` is an inode number that
+serves only to address its partition.
 """
 
 from __future__ import annotations
@@ -106,6 +110,9 @@ class BackgroundTasks:
         partition = partition_ino >> INO_BITS
         open_inos = self._filesystem.handles.by_inode
         await self._retain_unlinked(sorted(ino for ino in open_inos if ino >> INO_BITS == partition))
+        # `open_files_reported` declares that the report above is complete. The renewal also says which version of the
+        # list of object stores the mount's uploads use, for which the drain of a store waits. The reply has the list if
+        # there is a newer one.
         renewal = RenewSession(
             limit=self._limit, open_files_reported=True, stores_version=self._stores.acknowledged_version
         )

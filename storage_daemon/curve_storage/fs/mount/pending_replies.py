@@ -1,12 +1,16 @@
 """Find out when the kernel has processed a reply that contains names or attributes.
 
+When another mount changes an inode, the metaserver delays its reply until this mount has invalidated the inode in the
+kernel's cache (see `kernel_cache`). That invalidation must first wait for the earlier replies about the inode.
+
 The thread that made a request processes the reply when it next runs, which can take seconds on a busy node. An
 invalidation that overtakes the reply has no effect, and the reply's timeouts start only then. FUSE does not report that
 moment, so it is inferred from the thread. The reply makes the thread runnable. It has been processed once the thread
 has sent another request, has gone to sleep, has exited, or has used more CPU time than the processing takes.
 
 A reply allows caching for CACHE_SECONDS, and the metaserver assumes that the kernel has stopped using it after the
-slightly longer HOLD_SECONDS. A reply that is processed so slowly that this may not hold is *late*.
+slightly longer HOLD_SECONDS. A reply that is processed so slowly that this may not hold is *late*. The mount then
+asks the metaserver to keep sending invalidations for its inodes.
 """
 
 from __future__ import annotations
@@ -31,7 +35,10 @@ class KernelReply:
     """The reply to one FUSE request. Times are monotonic.
 
     Attributes:
-        since: The time from which the reply's timeouts count.
+        tid: The application thread that made the request.
+        since: The start of the request, from which the reply's timeouts count.
+        sent_at: When the reply was sent.
+        is_cacheable: Whether the kernel may cache the reply. If not, `kernel_cache` gives it a timeout of 0.
         inos: The inodes that it contains.
         cpu_time: The thread's CPU seconds when it was first found runnable after the reply.
     """

@@ -3,6 +3,14 @@
 `sn` is a snapshot's number within its volume. A *layer* is a file on a chunkserver with the blocks that were written
 after a snapshot, and its *birth* is the volume's snapshot number at that time. `record_facts` copies a volume's records
 to the chunkservers before the reply, so that an acknowledged change survives a loss of etcd.
+`snapshots.delete` attempts that copy itself. A *hidden* snapshot exists only for the clones that share its data.
+
+A *term* holds the services of this MDS while it is the leader. `_confirmed_term` waits until the chunkservers have
+confirmed that its metadata is current. `_term_for_client` also fails with a retryable error if etcd seems to be empty,
+so that a client does not conclude that its volume was deleted. `term.run` completes a change even if the caller leaves.
+
+Before a snapshot, the node that writes to the volume is asked to *flush* its cache. The MDS does not call nodes, so
+volume hosts collect these requests with the long poll `PollFlushes`, and answer with `FinishFlush`.
 """
 
 from __future__ import annotations
@@ -81,7 +89,11 @@ async def _volume_reply(term: LeaderTerm, entry: EntryRecord, context: Context[A
 
 
 def _decode_replication(message: mds_pb2.Holder) -> ReplicationHolder | None:
-    """Return the holder in a request for a standby volume. No other kind of holder is exempt from the usual checks."""
+    """Return the replication that a request names as the volume's holder, or None if it names no holder.
+
+    A volume at a standby site is attached to its replication, which names itself in order to take snapshots of the
+    volume or to roll it back nevertheless. No other kind of holder has that right.
+    """
     holder = holder_messages.decode(message)
     if holder is None or isinstance(holder, ReplicationHolder):
         return holder
@@ -157,6 +169,7 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         term = await self._term_for_client(context)
         snapshot = _find(term, request.snapshot)
         mds = term.context
+        # If a metadata restore has skipped unreachable copysets, the list of segments may be incomplete.
         restore_findings.check_nothing_skipped(mds.tables, "read the snapshot")
         segments = mds.tables.segments_at(snapshot.volume, snapshot.sn)
         indices = sorted(index for index in segments if index >= request.offset // SEGMENT_SIZE)

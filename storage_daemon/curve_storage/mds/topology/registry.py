@@ -6,6 +6,11 @@ identity file, regardless of where it runs.
 The administrative state (`admin`) is READWRITE for a disk in use, PENDING while it is being drained, and then RETIRED.
 A *mark* is the newest version of the metadata that a disk has seen, by which outdated metadata is detected (see
 `metadata_version`). The *grace period* is the time that a new MDS leader gives the chunkservers to report.
+A disk's *age* (`kept_ms`) is a counter on it that only grows, so a lower value reveals a disk that was rolled back.
+
+A metadata restore brings back records that lack the disks added since the backup. Those disks still have their IDs and
+secrets, and are registered again with them. The same applies if the administrator has accepted outdated metadata by
+setting `serve_older_metadata`.
 """
 
 from __future__ import annotations
@@ -144,7 +149,8 @@ class TopologyRegistry:
                 if lost := self._version_guard.lost_clusters():
                     raise Unavailable(f"etcd has lost the metadata of cluster {lost[0]}", todo="See `curve status`")
                 record = await self._register_new(registration)
-                # A disk that is new cannot confirm that the metadata is current. One that a restore has taken in can.
+                # A new leader serves only after enough disks have presented marks that match its metadata. A new disk
+                # has seen no earlier metadata, so it must not count. One that returns after a restore does.
                 if not self._version_guard.is_superseded_by_restore(registration.mark):
                     self._version_guard.note_new_disk(record.id)
             else:
@@ -205,6 +211,7 @@ class TopologyRegistry:
         """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
         tables = self._context.tables
         floor = max(tables.chunkservers, default=0) + _SKIPPED_IDS if self._context.config.serve_older_metadata else 0
+        # The marks reported during a restore list chunkservers that are in no record and may still be down.
         taken, _ = self._version_guard.latest_topology()
         while True:
             number = await self._context.state.reserve("chunkserver", batch=1, floor=floor)
@@ -231,7 +238,8 @@ class TopologyRegistry:
                 todo="Start the kind of daemon (chunkserver or metaserver) that wrote the data, or empty the "
                 "data directory",
             )
-        # Even an empty disk keeps its pool, because a restore takes the name of a found pool from these records.
+        # Even an empty disk keeps its pool. If a metadata restore finds copysets of a pool that the backup lacks, it
+        # takes the pool's name from the record of one of their members.
         if registration.pool_or_default != record.pool:
             raise FailedPrecondition(
                 f"the disk of daemon {record.id} belongs to pool {record.pool} and cannot change to pool "

@@ -8,7 +8,11 @@ A *deposed* instance of the service has lost its leadership, but may still be ru
 to give it its final path. A backup stores a volume as *pieces* of PIECE_BYTES, which *pages* list by ranges of
 VOLUME_PAGE_BYTES. The task's *cursor* is the first chunk that remains to be written.
 
-`clone` and `flatten` serve the lazy clones of the REST interface instead. The MDS makes those, so they are not staged.
+A *task* is the record of the job in etcd, and a *run* is its execution by this instance. A *term* is one instance's
+period of leadership. A *partial* restore leaves zeros where the backup has lost data, instead of failing.
+
+`clone` and `flatten` serve the *lazy* clones of the REST interface instead, which share their source's data until they
+are *flattened* by copying it. The MDS makes those, so they are not staged.
 """
 
 from __future__ import annotations
@@ -54,7 +58,11 @@ async def get_restore_time(context: TermContext) -> int:
 
 
 async def _check_not_rolled_back(run: TaskRun) -> None:
-    """Fail if the metadata was restored, which may have moved a finished and used volume back to its staging path."""
+    """Fail if the metadata was restored since the task began, at which point it stored `restored_ms`.
+
+    The metadata backup may date from the middle of the task. A volume that has since been published and used is then
+    back at its staging path, and continuing the task would overwrite its data.
+    """
     # The MDS answers this only after any restore has finished.
     await run.context.get_volume(_staged(run.task))
     if await get_restore_time(run.context) != run.task.restored_ms:
@@ -258,6 +266,7 @@ async def publish(run: TaskRun) -> None:
         await namespace.UpdateVolume(
             mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=target.labels)
         )
+        # A restore in place names the volume that occupies the target path, which goes to the trash.
         if target.replaces:
             # This deletion names a volume by its ID, so the staging path does not protect it from a deposed instance.
             await run.context.table.confirm_leadership()

@@ -12,7 +12,11 @@ this in detail. In short:
 - A *tier* is a run of layers that no snapshot separates any more. Writes go to the lowest layer of the top tier, and
   *merging* moves the blocks of a tier's other layers down into its lowest.
 - A cloned chunk reads the blocks that it does not own from its *origin*, a snapshot of another chunk. *Flattening*
-  copies those blocks into the clone's base.
+  copies those blocks into the clone's base. `origin.snapshot` is a number of the source volume, whereas `origin.sn` is
+  the clone's own `sn` when it was cloned.
+- A layer's `stored` blocks are those that take space in its file. A write to them needs no further space.
+- A *cut* is the command with which the MDS raises a volume's `sn` and lists the snapshots that should exist.
+  `VolumeCuts` holds the result, with those snapshots in `live`.
 
 The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
 files, which are the same on every replica. A layer file is therefore just another chunk file to log replay,

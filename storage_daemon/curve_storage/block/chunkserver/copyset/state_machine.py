@@ -14,6 +14,9 @@ queue to the chunk files. While an entry is being applied, its log index is `app
 
 These terms are used below:
 
+- A *writer* is an (`epoch`, `generation`) pair, and a greater pair fences all lesser ones. `seq` numbers its requests,
+  and a retry keeps its number. `low` is its low-water mark, below which requests are only delayed duplicates.
+- `allocations` records to which volume the MDS has assigned each chunk. No other volume may write to it.
 - `sn` is a volume's snapshot sequence number, which every write carries and each snapshot raises. A volume that has had
   snapshots or is a clone is *layered*: its `LayerTable` chooses the file for each write, which is either the chunk's
   own or a sparse *layer* on top of it.
@@ -21,6 +24,9 @@ These terms are used below:
 - An *external payload* is the data of a large write that was stored in the chunk file instead of in the write-ahead log
   (WAL), before its entry was applied. A replay of an earlier write must never overwrite it, so `payloads.on_discard`
   makes a freed range use the WAL until a checkpoint has passed.
+- An INCOMPLETE_WRITE is what a leader sends to a follower in place of a WRITE if it no longer has all blocks of the
+  external payload. The follower marks the omitted blocks as bad.
+- The `data` of a `ChunkChange` is None for a discard, and `b""` for a write whose contents this replica does not have.
 - A *bad* block is corrupt or absent on this replica, and a *missing* chunk has no file here. Both are fetched from
   peers.
 - An *unrestored* block of a volume that is being restored is still only in the backup. FILL commands supply such

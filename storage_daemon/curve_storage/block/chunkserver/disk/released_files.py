@@ -3,8 +3,12 @@
 Deleting a volume or a replica releases thousands of files at once. Renaming them all would block the event loop, so it
 only queues them: either individual files of a live replica, or whole directories, which are first moved to the trash.
 
-The queue is not persistent. After a crash the files are found again at startup, because no checkpoint lists them or
-because they are in the trash.
+The *pool* is this disk's stock of preallocated chunk files, and to *recycle* a file is to rename it back into the pool.
+Layer files, which hold the writes after a snapshot, are sparse and are deleted instead. The *trash* is the directory on
+this disk in which removed replicas wait for deletion. It is unrelated to the trash of volumes.
+
+The queue is not persistent. After a crash the files are found again at startup, because they are in the trash or
+because their replica's checkpoint, which lists the files in use, does not include them.
 """
 
 from __future__ import annotations
@@ -71,7 +75,8 @@ class ReleasedFiles:
         if directory.parent != self._trash:
             if not directory.exists():
                 return
-            # The suffix of a trash entry is its time of removal. A small number makes it count as expired.
+            # A trash entry is named GROUP.TIME, and is kept for a retention period after that Unix time. With a small
+            # counter in place of the time, it counts as expired even after a restart.
             group = directory.name.partition(".")[0]
             number = 0
             while (destination := self._trash / f"{group}.{number}").exists():
