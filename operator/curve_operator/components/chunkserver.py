@@ -26,6 +26,7 @@ from curve_storage.units import MiB, parse_size
 
 NAME = "chunkserver"
 WIPE_OPTION = "--directory"
+"""The option with which the wipe Job erases a directory of this component when the cluster is deleted."""
 REQUESTS = {"requests": {"cpu": "200m", "memory": "160Mi"}}
 
 
@@ -93,7 +94,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
 def _plan_pools(context: PlanContext, plan: Plan, daemons: ReplicaServers, *, mds_serves: bool) -> ConditionUpdate:
     """Plan the creation of the pools. Return one condition, which describes those that are in the worst state."""
     pools = pools_of(context.settings.storage)
-    # `status.poolCreated`, which protects the cluster's data, follows the default pool. No other may precede it.
+    # `status.poolCreated` is set once the default pool exists, and tells the operator that there may be volumes to
+    # protect, for example from a deletion of the cluster. No other pool may therefore be created before that one.
     if context.observed.mds.pool(DEFAULT_POOL) is None:
         pools = pools[:1]
     hint = "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pools"

@@ -47,6 +47,7 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
     """
     observed = context.observed
     slots = [slot for slot in context.layout.slots if slot.is_local]
+    # Disks that were removed from the spec keep running, until a reconcile *releases* them by deleting the StatefulSet.
     leaving = [item for item in context.layout.removed if item.is_local and item.name not in plan.released]
     if not slots and not leaving:
         if observed.get(PodDisruptionBudget, name := f"{context.settings.name}-{names.LOCAL_CHUNKSERVER}"):
@@ -219,6 +220,7 @@ def _has_recovered(context: PlanContext, name: str) -> bool:
         return False
     times = filter(None, map(ready_since, observed.pods_of(name)))
     is_stable = any(context.now - since >= replica_server.CATCH_UP_DELAY for since in times)
+    # Copysets that are unhealthy only because another disk of the pool is down do not count against this one.
     return is_stable and observed.mds.is_otherwise_healthy(view.pool)
 
 
@@ -239,7 +241,8 @@ def _is_restarting_slowly(container: ContainerStatus) -> bool:
 def _plan_creation(context: PlanContext, plan: Plan, slots: Sequence[Slot]) -> None:
     """Create each missing pool that has a working disk. The MDS extends the pool to disks that register later."""
     mds = context.observed.mds
-    # `status.poolCreated`, which protects the cluster's data, follows the default pool. No other may precede it.
+    # `status.poolCreated` is set once the default pool exists, and tells the operator that there may be volumes to
+    # protect, for example from a deletion of the cluster. No other pool may therefore be created before that one.
     if mds.pool(DEFAULT_POOL) is None:
         return
     working = {view.pool for view in mds.chunkservers if not view.is_unavailable and not view.draining}

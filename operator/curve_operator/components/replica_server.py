@@ -197,9 +197,9 @@ class ReplicaServers:
         observed = context.observed
         leaving = [self.removed_workload(context, plan, item) for item in removed]
         ready = context.count_ready([slot.name for slot in slots])
-        # `plan_rollout` updates an unready daemon at once, since the new settings may be the fix, unless it is in
-        # `serving`. If several failure domains are unready, that could stop two replicas which still work. Their
-        # daemons that still send heartbeats are then passed as `serving`, and restart one domain at a time.
+        # An unready daemon is normally updated at once, since the new settings may be the fix. But its replicas may
+        # still work, so doing that in several failure domains could stop two replicas of a copyset. In that case, the
+        # daemons that still send heartbeats are passed as `serving`, which makes them restart one domain at a time.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
         several = len({domains[name] for name in domains if not context.count_ready([name])}) > 1
@@ -230,6 +230,8 @@ class ReplicaServers:
         disk = DiskRequest(item.path, device=is_device, size=size, pool=item.pool)
         slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.target_zone)
         slot = _with_live_claim(context, slot)
+        # `served` forbids wiping the disk, which must never happen to one that is being drained. As in `objects`, it is
+        # set only if `wipeDevices` is.
         plan_objects(
             plan,
             [self.config_map(slot, context.observed.cluster_id, served=self.wipe_devices)],

@@ -144,12 +144,14 @@ class FilesystemProcess(Worker):
             self._finished.set()
 
     def _is_mounted(self) -> bool:
-        # After the last unmount, the process exits by itself as soon as it has flushed its writes.
+        # After SIGTERM, the base class keeps serving while this is true, unless I/O is stalled. It need never be false:
+        # after the last unmount, `_finish` ends the process as soon as it has flushed its writes.
         return True
 
     def _end_connection(self) -> None:
-        # A thread that invalidates pages may be waiting for a read that is left unanswered. It cannot be killed, and
-        # would keep the descriptor open forever.
+        # This is called after SIGTERM if the keeper is gone, so that no successor can answer the remaining requests.
+        # Exiting is not enough to fail them: a thread that invalidates pages may be waiting for one of those reads. It
+        # cannot be killed, and would keep the descriptor open forever.
         if self._connection is not None:
             try:
                 fuse_abort.abort(self._connection)
@@ -174,7 +176,8 @@ class FilesystemProcess(Worker):
             await self._cluster.close()
 
     async def _handle(self, operation: Operation) -> Reply:
-        # A successor on standby does not fence this process, so there are no errors to withhold.
+        # `Prepare` asks a process to leave its failed requests unanswered, in case they fail only because the successor
+        # has fenced it. Here the successor fences nothing until this process has stopped, so none are withheld.
         if isinstance(operation, Prepare):
             return Reply(WithheldReply(0))
         return await super()._handle(operation)

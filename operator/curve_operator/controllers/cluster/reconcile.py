@@ -81,8 +81,10 @@ class ClusterReconciler:
             return REQUEUE_IDLE
         mds = self._connections.setdefault(f"{resource.namespace}/{resource.name}", MdsConnection())
         observed = await observe(self.kube, mds, settings, resource)
+        # `taken` has a message for each (node, path) that this spec requests but that belongs to another cluster.
         taken = await observe_path_conflicts(self.kube, settings, observed, self.namespaces)
-        # A running cluster must continue with the paths that it has, so a conflict only excludes the new ones.
+        # A cluster that has run must continue with the paths that it has, so a conflict only excludes the new ones. For
+        # a new cluster, it counts as an error in the spec.
         if observed.ever_ran:
             observed = replace(observed, path_conflicts=taken)
         else:

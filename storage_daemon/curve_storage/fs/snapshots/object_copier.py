@@ -2,6 +2,7 @@
 
 A snapshot is a sequence of *items*, such as inodes and slices. A *slice* is one written range of a file. Its data is
 either *inline*, in the metadata, or in objects of OBJECT_SIZE bytes, called *blocks*.
+An item's `index` numbers its file within the snapshot, from 0 for the top directory.
 """
 
 from __future__ import annotations
@@ -55,10 +56,11 @@ def range_reader_of(session: MaintenanceSession) -> Callable[[TreeSlice, int, in
 
 
 class ObjectCopier:
-    """Verifies and uploads objects for the restored directory `top`.
+    """Verifies and uploads objects for the restored directory, whose inode number is `top`.
 
-    Each object becomes a slice of its own, so that only a few objects are in memory at a time. Inline data
-    beyond the first `inline_bytes` becomes objects too. All data gets the encryption of the target file system.
+    Each object becomes a slice of its own, so that only a few objects are in memory at a time. `inline_bytes` is the
+    total of inline data that the restore may put on the metaservers; the rest becomes objects too. All data gets the
+    encryption of the target file system.
     """
 
     def __init__(self, session: MaintenanceSession, top: int, read: ObjectReader, inline_bytes: int) -> None:
@@ -99,8 +101,9 @@ class ObjectCopier:
         async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
             data = await self._read_verified(item, start)
             copy = await self._objects.write(ino, offset, length, lambda at, n: data[at - offset : at - offset + n])
-        # The copy is not part of a file yet, but releasing it is safe. The session of a restore does not report its
-        # oldest uncommitted object, so none of its objects is collected as an orphan until it ends.
+        # `SliceStore` tracks an uploaded object until it is released. A mount reports the oldest such object, so that
+        # earlier ones that no file refers to can be deleted as orphans. A restore reports none, so all its objects are
+        # safe until its session ends, and this one can be released before it is part of a file.
         self._objects.release([copy])
         return TreeSlice(item.index, ino, copy)
 
@@ -112,7 +115,7 @@ class ObjectCopier:
         is_intact = len(data) == min(OBJECT_SIZE, source.length - start)
         # A slice with a salt is encrypted. It has no checksums, and decrypting it has already verified it.
         if source.objects is not None and not source.salt:
-            # The slice has a checksum of 4 bytes for each piece. Compare those from this object's first piece on.
+            # The slice has a checksum of 4 bytes for every PIECE_SIZE bytes. Compare those from this object's start on.
             is_intact &= source.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
         if not is_intact:
             raise Corruption(

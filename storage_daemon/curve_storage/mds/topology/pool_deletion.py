@@ -40,6 +40,7 @@ class PoolDeletion:
             pool = tables.pool_named(name)
             if pool is None:
                 if any(each.name == name for each in tables.deleted_pools.values()):
+                    # The request is a repetition of one that has succeeded.
                     return
                 raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
             self._check_empty(pool)
@@ -54,6 +55,7 @@ class PoolDeletion:
         context = self._context
         tables = context.tables
         where = f"pool {pool.name}"
+        # A restore of the metadata is in progress, or has left findings that an administrator has yet to accept.
         if tables.findings or tables.restore is not None:
             raise FailedPrecondition(
                 "cannot delete a pool before a restore has been accepted, because the restore may find data in it",
@@ -75,6 +77,8 @@ class PoolDeletion:
                 if context.describe_local_losses(pool)
                 else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
             )
+        # No volume names the pool, but a request in progress may be about to place data in it, or segments may remain.
+        # The `freed` ones are out of use, but their chunks are deleted only when their volume is removed.
         if (
             self._pools.is_allocating_in(pool.id)
             or self._space.has_reservations(pool.name)

@@ -183,6 +183,7 @@ class Collector:
         if not state.current:
             state = await self._save(state, current=secrets.token_hex(8))
         cluster_id = await self._context.get_cluster_id()
+        # This refreshes `repository.known`, the cached list of backups, which `next_series` and `forget_others` use.
         await repository.list_ids()
         while (series := await repository.next_series(state.cursor)) is not None:
             size = 0
@@ -193,7 +194,8 @@ class Collector:
             except NotLeader:
                 raise
             except CurveError as error:
-                # An outage interrupts the pass, but a fault of one series must not keep it from the others.
+                # If the whole store is down, this probe raises and interrupts the pass. Otherwise the fault is that of
+                # one series, and must not keep the pass from the others.
                 await repository.check_listing()
                 _errors.inc()
                 log.warning("cannot delete the unused backup data of a volume", series=series, error=str(error))
@@ -208,7 +210,8 @@ class Collector:
 
     async def _visit(self, series: str, objects: dict[str, int], state: CollectorState, cluster_id: str) -> None:
         """Delete what one series no longer uses, and verify a share of its packs."""
-        # A backup may finish or start while the indexes are read, so running ones are listed before and after that.
+        # Running backups are listed before and after the indexes are read. One that finishes meanwhile may have had no
+        # index yet when it was asked for, and one that starts meanwhile shares the packs of its parent.
         running = self._list_running(series)
         usage = await self._read_usage(series, backups_among(series, objects).union(running))
         running |= self._list_running(series)
@@ -286,7 +289,7 @@ class Collector:
             used |= {pack_name(pack) async for pack in cooperatively(index.packs)}
         for backup_id in running:
             used |= {name async for name in cooperatively(objects) if is_written_by(name, backup_id)}
-        # The marker of a damaged pack stays for as long as that pack is used.
+        # An object named DAMAGED plus a pack's name records that the pack is damaged. It stays while that pack is used.
         unused = [name async for name in cooperatively(objects) if name.removeprefix(DAMAGED) not in used]
         now = Marks(unused, await _fingerprint(objects))
         earlier = await self._read_marks(series, state.previous, objects)

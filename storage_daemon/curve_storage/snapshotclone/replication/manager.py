@@ -148,10 +148,12 @@ class ReplicationManager:
         raise _not_found(name)
 
     async def _create(self, request: pb.ApplyRequest) -> None:
+        # A request without a role can only change an existing replication.
         if (role := records.ROLES.get(request.role)) is None:
             raise _not_found(request.name)
         now_ms = int(self._context.clock.wall() * 1000)
         settings = Settings(name=request.name, id=secrets.token_hex(8), created_ms=now_ms, role=role, desired_role=role)
+        # A standby learns its volumes from the primary, and ignores those in the request.
         listed = await self._find_members(request) if role == "primary" else []
         record = records.with_request(Record(settings=settings), request, listed)
         async with self._joining:
@@ -292,7 +294,11 @@ class ReplicationManager:
             request.start_after = page.entries[-1].path
 
     async def _check_space(self) -> None:
-        """Make each primary delete its points before they can block the writes of applications."""
+        """Make each primary delete its points before they can block the writes of applications.
+
+        The snapshots of a point keep all data that applications overwrite. They must go if the MDS reports a volume as
+        *at risk*, which means that it will soon block its writes, or if the volume's fullest disk is short of space.
+        """
         # A volume that has left is still in the older points, and may have joined another replication.
         members = [
             (member.volume_id, runner)
@@ -308,7 +314,8 @@ class ReplicationManager:
             # A replication that is stuck keeps old points, which only grow, so it gives way on a less full disk.
             is_late = runner.idle_intervals > _LATE_INTERVALS
             is_short = disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL)
-            # Deleting snapshots that hold no space would cost a full copy for nothing.
+            # Without a point, the next transfer is a full copy. A short disk justifies that only if the snapshots can
+            # grow because the volume is open, or already hold space. `is_full=True` makes the second case count.
             if disk.is_volume_at_risk or (
                 is_short and await supervisor.takes_space(self._context, volume_id, is_full=True)
             ):

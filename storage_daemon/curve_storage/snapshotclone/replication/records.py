@@ -53,7 +53,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         term: Raised by each promotion, so that two primaries can tell which one was promoted last.
         turn: Raised when the role changes and when force is granted, which makes the force token invalid.
         is_forced: A forced promotion or demotion is pending.
-        preserved: The last two points whose contents were kept in snapshots that only a user deletes.
+        preserved: The last two points that a forced change of role has given up. Their contents were kept in snapshots
+            that only a user deletes, so the volumes may be overwritten without losing anything.
         pool: Like `directory`, `owner` and `labels`, a setting of the volumes that a standby creates.
     """
 
@@ -86,7 +87,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_listed: A request has named it since the last promotion, so it leaves when a request omits it. Other members
             stay, because after a promotion the caller may list the volumes one by one, as their PVCs become bound.
         has_left: It is no longer replicated, and is remembered until its points are deleted.
-        is_retained: It has left at a standby, and is reported until it is deleted.
+        is_retained: It has left at a standby, where it remains as an ordinary volume. The status lists it until a user
+            deletes it.
     """
 
     uid: str
@@ -133,8 +135,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     def shared_points(self) -> set[PointId]:
         """The recovery points that the other site may have, and that are part of the history of this site's volumes.
 
-        The site's state names them even after their deletion. That tells the other site that it may let such a point be
-        overwritten, so a point whose writes the volumes lack must never be among them.
+        A standby lets its newest point be overwritten only if the sender has had that point too, which shows that the
+        sender's data continues from there. This site therefore keeps reporting these points to the other one after it
+        has deleted their snapshots. If they included a point whose writes the volumes here lack, the other site would
+        give up the only copy of those writes.
         """
         return {*self.sent_points, *([self.last_point.id] if self.last_point else [])}
 
@@ -149,8 +153,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, sent_points=(*self.sent_points, point)[-_REMEMBERED_POINTS:])
 
     def with_preserved_point(self, point: PointId) -> Record:
-        # Two entries suffice, because `decide` looks up only the newest complete point and a newer incomplete one. The
-        # list is kept short because every volume's label has a copy of it.
+        # Two entries suffice, because overwriting a standby endangers only its newest complete point and a newer one
+        # that lacks some snapshots. The list is kept short because every volume's label has a copy of it.
         return self.with_settings(preserved=(*self.settings.preserved[-1:], point))
 
     def with_settings(self, **changes: object) -> Record:

@@ -16,6 +16,11 @@ that names the previous one, and fences that one's writes. The recorded content 
 A *member* is a volume's entry in the replication's record, and its UID identifies it at both sites. A volume is *held*
 while it is attached to the replication instead of a node, as all volumes of a standby are. *Diverged* snapshots keep
 the writes that a forced demotion has given up.
+
+A member has *left* when its volume is no longer replicated. At a standby, such a volume is *retained*: it becomes an
+ordinary volume, and the status lists it until a user deletes it. An *offer* is the upload in which the other site sends
+a point. Requests to the MDS are not fenced by the election, so `confirm_leadership` before one stops a deposed
+instance.
 """
 
 from __future__ import annotations
@@ -299,7 +304,8 @@ class LocalVolumes:
 
         With `is_held`, the MDS checks that the volumes are marked as containing that point.
         """
-        # The new point supersedes an incomplete one. `decide` has made sure that no writes are lost with that.
+        # The new point supersedes an incomplete one. The module `decide` lets a standby be overwritten only if the
+        # other site has had that point too, or if it has been preserved, so deleting it loses no writes.
         await self.delete_points(self.all_points.keys() - self.points.keys())
         label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
@@ -323,6 +329,7 @@ class LocalVolumes:
             volumes=[VolumeRef(id=each.volume_id) for each in members],
             name=name,
             group=True,
+            # The nodes are not asked to flush their caches, so the snapshots are like the state after a power failure.
             skip_flush=True,
             # This exempts the snapshots from the limit on the space that snapshots may hold.
             for_backup=True,
@@ -384,6 +391,8 @@ class LocalVolumes:
 
     async def _find_without_room(self, members: Sequence[Member], point: Point) -> list[Member]:
         """Return the members that have no room for `revert`, and can be rolled back instead."""
+        # A volume can be rolled back only to a snapshot of its own. A member that has left and was created again has
+        # the same UID but a new volume.
         changed = {
             each.volume_id: each
             for each in members
@@ -542,6 +551,7 @@ class LocalVolumes:
         await self.release(self.record.members)
         await self.observe()
         await self.delete_points(self.all_points)
+        # Once all members have left, `synchronize` removes their labels.
         await self.save(self.record.with_members(*(replace(each, has_left=True) for each in self.record.members)))
         await self.synchronize()
 

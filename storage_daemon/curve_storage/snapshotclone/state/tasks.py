@@ -3,6 +3,9 @@
 A *task* is a long operation, such as a backup or a restore, that runs as a sequence of named steps. The same table also
 stores *states*, which are the records of the background work. Every value in etcd is JSON behind a CRC-32C.
 
+A "copy" task makes an independent volume from an existing one. A "clone" task makes one that shares its source's data
+and is usable at once. The *REST user* is a caller of the original Curve's REST interface (see `api.rest_actions`).
+
 The *active* instance of the snapshotclone service is the one that leads its election. Writes are *fenced*: etcd accepts
 them only while the writer still leads. A *deposed* instance has lost its leadership, and may not know it yet.
 """
@@ -29,7 +32,7 @@ Kind = Literal["backup", "delete", "verify", "restore", "copy", "clone"]
 CLEAN_UP = "clean up"
 """The last step of tasks that create something. It also runs after a failure."""
 DELETE_SNAPSHOT = "delete snapshot"
-"""The first step of a deletion, which may have interrupted a backup."""
+"""The first step of a deletion. It removes the temporary snapshot of a backup that the deletion has interrupted."""
 ENDED = "ended"
 _CHECKSUM_BYTES = 4
 
@@ -85,10 +88,11 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         without_index: Whether an instant restore fills the rest of its volume with zeros, because the user has
             requested `partial` after the backup's index was lost.
         instant: Whether the restore creates a usable volume first, and copies the data afterwards.
-        flatten: Whether the REST user has asked to make the new volume independent of its source.
+        flatten: Whether the REST user has asked to make the new volume independent by copying the data that it shares.
         volume_id: The ID of the target volume or the inode number of the target directory, once it exists.
-        restored_ms: When the cluster's metadata had last been restored as the task began. If that time changes, the
-            task's volume may be in use although it looks unfinished.
+        restored_ms: When the cluster's metadata had last been restored as the task began. A volume is built under a
+            temporary path and then renamed, and a later restore can undo the rename of a volume that is already in
+            use. If this time changes, the task therefore neither overwrites nor deletes its volume.
         user: The REST user whose clone task this is. Such a record stays until that user removes it.
         problems: The first of the `problem_count` damaged objects or lost ranges that the task has found.
     """

@@ -1,5 +1,9 @@
 """Fail the tasks that make no progress, and those whose temporary snapshot takes space that applications need.
 
+A *task* is the stored record of a long operation, such as a backup, that consists of named steps. Its *run* is the
+in-memory state of its execution. A run is *waiting* while it retries its step after an error, and a *transfer*, which
+moves one chunk, is *late* if it takes longer than `slots.LATE_SECONDS`.
+
 Time is counted in rounds of the supervisor, so neither a wrong clock nor a pause of the process ends a task.
 
 A snapshot keeps the data that applications overwrite, so it grows for as long as its task runs. Writes outrank the
@@ -78,7 +82,8 @@ class Stall:
     def update(self, task: Task, *, is_waiting: bool, others_move: bool) -> None:
         """Add one check interval to the time that a task has been stalled, or reset that time if it has progressed.
 
-        Unless the task has had an error, waiting behind tasks that progress does not count.
+        `is_waiting` means that it is retrying after an error, and `others_move` that some task has completed a transfer
+        since the last check. A task without an error is then merely queued behind others, which is no stall.
         """
         if task.step != self.step or task.done_bytes > self.furthest:
             self.step = task.step
@@ -94,6 +99,8 @@ class Stall:
 
 def _holds_snapshot(task: Task) -> bool:
     """Return whether a task has a temporary snapshot and is in a step that still needs it."""
+    # `sn` is the snapshot's number, or 0 until it is taken. A backup reads it in "upload", and a copy needs it while it
+    # creates and fills the new volume.
     return task.temporary_snapshot and bool(task.source.sn) and task.step in ("upload", "create", "fill")
 
 
@@ -233,6 +240,7 @@ class Supervisor:
             log.warning("cannot find out how full a file system is; will retry", filesystem=name, error=str(error))
             return
         for run in runs:
+            # The part of the path after the file system's name is the name of the quota directory.
             directory = directories.get(run.task.source.volume_path.partition("/")[2])
             if (self._is_failing(run) and used > NEARLY_FULL_STORE) or (
                 directory and _is_in_the_way(directory, run.task.source.size, is_full=used > FULL)

@@ -6,9 +6,11 @@ have a MessagePack payload, whose type is listed in `_TYPES`.
 
 The commands have these effects, which `wire.snapshots` and `wire.inventory` describe in detail:
 
-- CUT takes and deletes the snapshots of a volume. A version number orders the cuts of each volume.
+- CUT takes and deletes the snapshots of a volume. Each such command is a *cut*, and a version number orders them.
 - RELEASE ends the *hold* of a cut, which delays the replies to writes until all volumes of a group are cut.
-- SURVEY lists the chunks that were written before the volume's first cut.
+- SURVEY lists the chunks that were written before the volume's first cut, and whose ordinary file is therefore their
+  oldest layer. The leader decides this for all replicas, whose files differ because each frees emptied ones in its own
+  time. Only the first list counts.
 - CLONE creates chunks that read from a snapshot of other chunks, and FLATTEN marks them to get their own copy.
 - MOVE copies blocks between *layers*, the files that together hold a chunk and its snapshots (see `layer_table`).
 - RETIRE discards the current contents of chunks after a rollback or a purge. Snapshots and clones keep theirs.
@@ -119,12 +121,14 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
     if isinstance(command, KeyRecordsRequest):
         for volume, record in command.records.items():
             if copyset.writers.epoch(volume) != DELETED:
-                # Of two records, the greater one wins, so the order in which requests arrive does not matter.
+                # A record begins with its version in big-endian form, so the greater one is the newer one, in whatever
+                # order the requests arrive.
                 copyset.key_records[volume] = max(record, copyset.key_records.get(volume, b""))
         return None
     volume = command.volume
     if copyset.writers.epoch(volume) == DELETED:
-        # A request that was delayed past the deletion of its volume must not leave entries behind.
+        # The fencing epoch DELETED is the tombstone of a deleted volume. A request that was delayed past the deletion
+        # must not leave entries behind.
         return None
     if isinstance(command, FactsRequest):
         stored_version, _ = copyset.facts.get(volume, (0, b""))
@@ -145,6 +149,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
             return _clone(copyset, command)
         case RetireRequest():
             for chunk in command.chunks:
+                # A request can discard only the chunks that are allocated to its own volume.
                 if copyset.allocations.permits(chunk, volume):
                     layers.discard(copyset, chunk, volume, ALL_BLOCKS)
         case VolumeRequest():

@@ -146,7 +146,8 @@ class Repairer:
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
             # The blocks were repaired or overwritten in the meantime.
             return
-        # Remember both values, to find out after the fetch whether its result may be outdated.
+        # `since` is the log index after which the data that this replica lacks has not changed. `replacements` counts
+        # the other events that change a block but leave it bad. If either moves, the fetched copy may be outdated.
         (since,) = copyset.chunks.unchanged_since_indexes([chunk])
         replacements = copyset.chunks.replacements
         try:
@@ -165,6 +166,7 @@ class Repairer:
         if copyset.chunks.replacements != replacements:
             # A Raft snapshot or an incomplete write arrived during the fetch, and the copy may be older than that.
             return
+        # Ordinary writes during the fetch are safe, because `install` replaces only blocks that are still bad.
         repaired = copyset.install(chunk, first, entries, data)
         if repaired:
             _repaired.inc(repaired)
@@ -304,6 +306,7 @@ def verify_reply(entries: Buffer, data: Buffer, count: int, where: str) -> tuple
     view = memoryview(data)
     for position, entry in enumerate(numbers):
         block = view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]
+        # The entry 0 stands for an unwritten block, so a real checksum of 0 is sent as 1.
         if entry and (crc32c(block) or 1) != entry:
             raise Corruption("the fetched blocks were corrupted in transit", where=where, todo="Check the network")
     return numbers, data

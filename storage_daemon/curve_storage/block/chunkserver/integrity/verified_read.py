@@ -6,6 +6,10 @@ bad.
 A *bad* block fails its checksum or is absent on this replica. Two further cases arise only after the disk was full. A
 *missing* chunk has no local file, so its data comes from peers. *Deferred writes* are committed but still in memory, so
 they are laid over whatever the file or the peers return.
+
+`read_cached` and `read_into` are fast paths that never wait. They may decline any request, and the caller then uses
+`read`, which handles every case. `chunks.get(chunk_id, False)` accordingly raises BlockingIOError instead of waiting
+for the disk to deliver the file's header.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ def read_cached(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Bu
     except BlockingIOError:
         return None
     if chunk is None:
+        # A missing chunk has data on the peers. While any writes are deferred, absent files are left to `read` too.
         if chunk_id in copyset.chunks.missing_chunks or copyset.has_deferred_writes:
             return None
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
@@ -191,6 +196,7 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
     }
     for block in written.keys() & range(first, first + count):
         start = (block - first) * BLOCK_SIZE
+        # The checksum 0 stands for an unwritten block, so a real checksum of 0 is sent as 1.
         entries[block - first] = (crc32c(data[start : start + BLOCK_SIZE]) or 1) if written[block] else 0
     return entries.tobytes(), data
 
@@ -207,6 +213,7 @@ async def _open_or_fetch(
         return chunk
     if chunk_id not in copyset.chunks.missing_chunks:
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
+    # All blocks of the new file are bad, so the caller fetches those that it needs by repairing them.
     if copyset.chunks.materialize(chunk_id):
         chunk = copyset.chunks.get(chunk_id)
         if chunk is not None:

@@ -7,6 +7,10 @@ within that share is purged early only for that tenant's own writes, and only if
 For example, in a store of 1,000 GiB in which four tenants have trash, each share is 25 GiB. A tenant with 60 GiB of
 trash has an *excess* of 35 GiB, which may be *purged*, that is, deleted permanently, to make room for anyone.
 
+The trash has two kinds of entries: single files and whole quota directories. A tenant's files are purged first, and
+then its directories, oldest first. Its trash can be spread over several partitions, which report their parts to each
+other.
+
 Only data that purging would free counts as trash here. That depends on three counters of a quota directory: `shared` is
 its own data that snapshots or clones refer to as well, `borrowed` is the data that it has as a clone of another
 directory, and `lent` is the data that its files no longer have, and that only clones keep.
@@ -50,7 +54,7 @@ class LocalTrash:
 
     @property
     def summary(self) -> TenantTrash:
-        """The size and the time by which partitions decide which purges first. Files have the time 0, so they win."""
+        """The size, and the deletion time of the entry to purge first. Files count as time 0, so that they go first."""
         return TenantTrash(self.bytes, 0 if self.with_files else self.quota_dirs[0].time)
 
 
@@ -89,6 +93,7 @@ def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
     usage_by_dir = _usage_by_quota_dir(partition) if total.trash else {}
     # Data that only clones in the trash borrow stops being shared when those are purged too.
     borrowed_by_trash = sum(usage.borrowed for _, usage in deleted_dirs)
+    # Of what an existing clone borrows, at most the size of its trash can be in removed files.
     borrowed_by_trash += sum(min(usage.borrowed, usage.trash) for usage in usage_by_dir.values())
 
     # First count the removed files of each quota directory, and then the deleted quota directories.
@@ -98,7 +103,8 @@ def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
             trash.bytes += size
             trash.with_files.append(ino)
     for entry, usage in deleted_dirs:
-        # Purging a clone frees nothing that its source still has. At most `lent` bytes are kept for clones alone.
+        # Purging a clone frees nothing that its source still has. In the whole partition, only `total.lent` bytes are
+        # kept for clones alone, so whatever this one borrows beyond that must still be in use elsewhere.
         kept_by_source = max(0, usage.borrowed - total.lent)
         if size := max(0, _freeable(entry.size, usage, borrowed_by_trash) - kept_by_source):
             trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
@@ -118,6 +124,7 @@ def _freeable(size: int, usage: SpaceUsage, borrowed_by_trash: int) -> int:
 
     For example, if the files have 100 bytes, of which 80 stay shared, purging any of them frees at most 20.
     """
+    # The files refer to readable data (`live`), overwritten data (`hidden`) and deleted data (`trash`, `unlinked`).
     in_files = usage.live + usage.hidden + usage.trash + usage.unlinked
     stays_shared = max(0, usage.shared - borrowed_by_trash)
     return max(0, min(size, in_files - stays_shared))
