@@ -8,6 +8,10 @@ state is "Reserved" while its data waits for a PVC of that name, and "Bound" onc
 is wrong with it. The data of a block PVC is a volume as of the last *point*, the instant up to which the standby site
 has received all volumes. The data of a shared PVC is a backup. A *drill* tests a failover on copies of that data in
 another namespace.
+
+After a promotion or for a drill, the CSI driver gives the reserved data to the PVC of that name when it provisions it.
+`_Operation.bind_claims` therefore only has to make sure that each PVC exists and that Kubernetes provisions it. A
+*diverged* snapshot keeps writes that a failover has abandoned.
 """
 
 from __future__ import annotations
@@ -52,7 +56,10 @@ _DAY_SECONDS = 86400.0
 _RETRY = "csi.curve.io/retry"
 """Any change of a PVC makes the provisioner retry at once, instead of after up to 30 seconds."""
 _PROVISIONER = "volume.kubernetes.io/storage-provisioner"
-"""Kubernetes does not set this annotation while it sees a spare PersistentVolume, even one that it may not bind."""
+"""The provisioner ignores a PVC that lacks this annotation, so the command sets it together with _RETRY.
+
+Kubernetes does not set it while it sees a spare PersistentVolume, even one that it may not bind.
+"""
 _UNPROTECTED = (
     "Warning: replicated PVCs are not protected from deletion, which needs Kubernetes 1.30 and the Helm value "
     "deletionProtection.enabled. A PVC that is deleted at the primary leaves the replication, even if a StatefulSet "
@@ -200,6 +207,7 @@ class _Operation:
             name = self._classes.get(old) or (entry.volume and self.spec.storage_class_name) or old
             pod = self._kubectl.require(Deployment, "curve-csi-controller").spec.template
             # The class must belong to Curve's driver for this kind of PVC. Any other would provide an empty volume.
+            # `find_drivers` gives True for the file system driver and False for the block driver, and omits others.
             if restore.find_drivers([pod]).get(classes.get(name, StorageClass()).provisioner) != bool(entry.shared):
                 raise NotFound(
                     f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME"
@@ -278,6 +286,7 @@ def _render_status(out: Console, resources: Sequence[CurveReplication]) -> None:
         role = status.role or "no role"
         point = status.last_sync_time
         say(f"{resource.name}: {role}, {status.phase}, last point {point or 'none'}")
+        # The messages about single PVCs are printed below the table.
         if status.message and not status.message.startswith("PVC "):
             say(status.message)
         _render_claims(out, status.claims, point)

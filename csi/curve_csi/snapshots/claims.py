@@ -1,4 +1,9 @@
-"""Record a PVC in the labels of its backup, from which `kubectl curve restore` creates it again."""
+"""Record a PVC in the labels of its backup, from which `kubectl curve restore` creates it again.
+
+A VolumeSnapshot of a backup class makes a backup instead of a snapshot. The *sidecar*, Kubernetes' csi-snapshotter,
+repeats the CreateSnapshot request until that is ready. The request identifies the VolumeSnapshot only by its name, and
+does not identify the PVC, so this module reads both from Kubernetes.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,8 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
             where=content,
             todo="Delete this VolumeSnapshotContent",
         )
-    # This function is called only to start a backup. A creation time shows that an earlier one had been reported.
+    # This function is called only to start a backup. A creation time shows that an earlier one had been reported and
+    # has since failed or been deleted. Another would hold later data than the time that the VolumeSnapshot states.
     if taken := snapshot.status.creation_time:
         raise FailedPrecondition(
             f"the backup that began at {taken} has failed or was deleted",
@@ -61,6 +67,7 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
     kube = _connect()
     claim_name = snapshot.spec.source.persistent_volume_claim_name
     claim = await kube.require(PersistentVolumeClaim, claim_name, snapshot.namespace)
+    # The UID tells this namespace from a later one of the same name, which may belong to another tenant.
     namespace = await kube.require(Namespace, snapshot.namespace)
     return {**labels_of(claim), NAMESPACE_UID_LABEL: namespace.uid}
 
@@ -70,7 +77,8 @@ def labels_of(claim: PersistentVolumeClaim) -> dict[str, str]:
     metadata: Manifest = {"name": claim.name, "namespace": claim.namespace}
     if claim.metadata.labels:
         metadata["labels"] = claim.metadata.labels
-    # Other annotations describe the lost volume, or might overwrite data.
+    # Keep only the annotations without which Helm or CloudNativePG would not adopt the restored PVC. Others describe
+    # the lost volume, or might overwrite data.
     if kept := {key: value for key, value in claim.metadata.annotations.items() if key in ADOPTION_ANNOTATIONS}:
         metadata["annotations"] = kept
     portable = {

@@ -5,6 +5,9 @@ again, bound to the *destination*: normally the target, but an earlier volume if
 module `plan` chooses these steps.
 
 The pod that copies runs in Curve's namespace, so it reaches the source and the target through two temporary PVCs there.
+
+A `Request` is what the user has asked for. A `Migration` is the stored record of the work, and its `claim` is the
+original PVC as `summarize_claim` has returned it.
 """
 
 from __future__ import annotations
@@ -108,6 +111,8 @@ def build_copy_pod(
 ) -> dict[str, Any]:
     """Return the manifest of the pod that copies the volume `source` to `target_name` and verifies the copy."""
     command = ["python3", "-m", "curve_kubectl.migrate.copier", "/source", "/target"]
+    # If a hostPath volume does not name its node, the pod may run on the wrong one and see an empty directory there.
+    # The option makes the copy fail in that case, instead of migrating the PVC to an empty volume.
     pod = _build_pod(request, migration, migration.pod, command + (["--require-files"] if lacks_node(source) else []))
     # The pod's success counts only for this volume, and not for one that has replaced it since.
     pod["metadata"]["annotations"][MIGRATION_TARGET_KEY] = target_name
@@ -115,7 +120,10 @@ def build_copy_pod(
 
 
 def build_binding_pod(request: Request, migration: Migration) -> dict[str, Any]:
-    """Return a pod that does nothing, but lets a class with WaitForFirstConsumer provision the new volume."""
+    """Return a pod that does nothing, but lets a class with WaitForFirstConsumer provision the new volume.
+
+    The copying pod cannot serve for that. It erases its target, so it is created only when that is known to be new.
+    """
     return _build_pod(request, migration, migration.binding_pod, ["true"])
 
 

@@ -1,8 +1,12 @@
 """Adopt the etcd data of a deleted cluster when its resource is recreated.
 
-If the earlier members had been replaced or moved, the initial members of the new resource find no data and bootstrap an
-empty etcd. That does no harm, because the MDS does not register existing disks in an empty etcd. The administrator then
-lists the earlier members in the `etcd-members` annotation.
+Each member keeps its data in a directory or PVC that is named after it. A new resource starts members with the initial
+names, which normally find the earlier data. But a member that was replaced or moved got a new name, which only the
+deleted cluster knew. The initial members then find no data and bootstrap an empty etcd. That does no harm, because the
+MDS does not register existing disks in an empty etcd.
+
+`adoption_advice` then asks the administrator to list the earlier members in the `etcd-members` annotation.
+`plan_stop_for_adoption` stops the empty members, after which `member_sync` starts those from the annotation.
 """
 
 from __future__ import annotations
@@ -24,8 +28,8 @@ def _has_pool(observed: ObservedCluster) -> bool:
 def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> bool:
     """Stop the current etcd members if the `etcd-members` annotation lists different ones to start from old data.
 
-    Return True until they are gone. Their data is kept. They must stop first, because the operator's member list
-    follows any member that still responds.
+    Return True until they are gone. Their data is kept. They must stop first, because the operator copies its stored
+    member list from any etcd that responds, which would bring the empty members back.
     """
     membership = member_list.load_stored(settings, observed)
     # `told` is the hash of the annotation that the present members came from, so a match means that it is applied.

@@ -15,6 +15,9 @@ A disk that is removed from the spec goes through these stages:
 4. The operator *releases* it, which means that it deletes the StatefulSet.
 
 A disk that was exchanged for an empty one leaves its old ID behind, in `DaemonIds.replaces`. That is drained too.
+
+A *slot* is a disk that the spec asks for. A *local* disk belongs to a pool that has one replica and lies on one node.
+Its data can move only to another disk of that node, and only while the disk itself works.
 """
 
 from __future__ import annotations
@@ -145,12 +148,15 @@ class _ScaleInPlanner:
                 view = self._views.get(daemon_id)
                 left = tuple(sorted(drained_ids))
                 why = "the disk is back in spec"
+                # The empty state only updates the annotation, because there is no drain left to cancel.
                 self._plan.add(SetAdminState(daemon_id, "active" if view and view.draining else "", name, left, why))
             for daemon_id in self._identity(name).replaces:
                 view = self._views.get(daemon_id)
                 # Nothing can rebuild the replicas of a local disk. It must come back, or its pool must be abandoned.
                 if view is None or (is_local_pool(view.pool) and view.copysets):
                     continue
+                # Drain the old ID only once it has stopped serving. The drain is recorded on the StatefulSet, which
+                # must therefore exist.
                 if not view.serving and self._observed.get(StatefulSet, name):
                     self._empty(name, view, f"the disk of {name} has been replaced")
 
@@ -240,8 +246,9 @@ class _ScaleInPlanner:
             self._own_drains[name].add(view.id)
             self._plan.add(SetAdminState(view.id, "draining", name, tuple(sorted(self._own_drains[name])), why))
         elif not view.copysets and not view.online and is_available:
-            # The MDS does not automatically retire a disk that it has abandoned because of failures. Its pool must be
-            # available, because a leaderless copyset may be moving to this disk without the MDS knowing.
+            # The MDS normally retires an empty disk itself, but not one that it has given up because of failures. Only
+            # leaders report a copyset's members, so a leaderless one may be moving to this disk without the MDS
+            # knowing. `is_available` rules that out, either for the whole cluster or for this disk's pool.
             self._plan.add(SetAdminState(view.id, "retired", name, None, f"{why}, and it is empty"))
 
     def _drain_blocker(self, item: ExistingDaemon, view: ChunkserverView) -> str:
@@ -319,8 +326,9 @@ class _ScaleInPlanner:
                 f"pool {pool.name} needs {pool.replicas} disks in {desired.zones} zones, but only {len(staying)} in "
                 f"{len(capacity)} would remain: {hint}"
             )
-        # Count nodes too, because the disks of one node may be in several simulated zones. Daemons on PVCs share a
-        # node only if they are in the same zone.
+        # Count nodes too: a pool with too few nodes puts the disks of one node into several simulated zones. There must
+        # remain a node for each replica or, if there are fewer already, as many as now. A daemon on a PVC counts as a
+        # node of its own, because such daemons share a node only if they are in the same zone.
         nodes = len({node for node, _ in staying})
         if nodes < min(pool.replicas, len({each.node for each in members if self._identity(each.name).id})):
             return f"{pool.replicas} replicas would share {nodes} node(s): {hint}"

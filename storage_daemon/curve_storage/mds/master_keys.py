@@ -3,16 +3,21 @@
 Each encrypted volume and file system has a random data key, which is stored only in wrapped form. The MDS unwraps it
 for the clients that may use it. A missing master key affects nothing else, so the MDS also starts without its keyring.
 
-A keyring is outdated if it lacks a key that is needed, or the one that was active last. Nothing is wrapped with its
-active key, which is discarded when the right keyring is put back. If there is none to put back, the administrator
-lists the absent keys in `Keyring.lost`. An MDS that has read them earlier then moves their data keys to the active key.
+To *wrap* a data key is to encrypt it with a master key, and the keyring names the *active* key for that. A key is
+identified by its *fingerprint*, because its name can change. When another key becomes active, a *rotation* wraps each
+data key again, and then replaces its copies in the copysets. Until that is done, `WrappedKey.previous` names the old
+master key, which a restore of the metadata from those copies would need.
 
-A keyring is also outdated if its active key has been replaced, because that key may have leaked or been discarded.
+Nothing is wrapped while the keyring is *outdated*, because its active key would be discarded when the right keyring is
+put back, or may have leaked. A keyring is outdated in two cases:
 
-The *active* key is the one with which the keyring says to wrap. A key is identified by its *fingerprint*, because its
-name can change. To detect an outdated keyring, etcd records the order of *activations*: each key that becomes active
-gets a counter with a value above all others. After a restore of the metadata, the highest counter has an empty
-fingerprint, which means that the last active key is unknown.
+- It lacks a key that is needed, or the one that was active last. If no copy of that key is left, the administrator
+  lists it in `Keyring.lost`. An MDS that has read the key earlier then moves its data keys to the active key.
+- Its active key has since been replaced by another.
+
+To detect this, etcd records the order of *activations*: each key that becomes active gets a counter with a value above
+all others. After a restore of the metadata, the highest counter has an empty fingerprint, which means that the last
+active key is unknown.
 """
 
 from __future__ import annotations
@@ -227,6 +232,7 @@ def _last_active(tables: Tables) -> set[str]:
 async def forget_active_key(state: ClusterState) -> None:
     """Record that it is unknown which key was active last, because restored metadata may predate a rotation."""
     if latest := _latest_activation(state.tables):
+        # `skip` raises a counter to a value. The bare prefix is the name of the counter with the empty fingerprint.
         await state.skip(_ACTIVATION, latest + 1)
 
 
@@ -238,7 +244,11 @@ def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]
 
 
 def encrypted_filesystems(tables: Tables) -> Iterator[tuple[str, WrappedKey]]:
-    """Yield the names and keys of the encrypted file systems, including those that wait to be adopted."""
+    """Yield the names and keys of the encrypted file systems, including those that wait to be adopted.
+
+    If a restore finds a file system that the backup lacks, it stores only a *finding* with its ID and key. An
+    administrator then *adopts* it by supplying its name and store.
+    """
     for record in tables.filesystems.values():
         if record.data_key is not None:
             yield record.name, record.data_key

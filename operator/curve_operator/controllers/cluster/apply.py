@@ -1,6 +1,10 @@
 """Apply the actions of a cluster's plan.
 
 A failed action does not stop the others. Its error is reported in the status.
+
+Some actions generate keys and certificates. An *authority* is a certificate authority (CA), and its *bundle* has all
+the CA certificates that daemons must trust. The *keyring* holds the keys that sign tokens. A *replacement* exchanges
+the keys of either in several phases; see `_advance_replacement`.
 """
 
 from __future__ import annotations
@@ -156,6 +160,7 @@ async def _apply_action(
                 action.object_type, action.name, settings.namespace, version=action.version, force=action.force
             )
         case ConfirmDeletion():
+            # The annotation records that nothing blocks the deletion, because the MDS that could tell will soon stop.
             # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
             await kube.patch(CurveCluster, settings.name, settings.namespace, mark)
@@ -165,8 +170,9 @@ async def _apply_action(
         case StoreAuthority(authority=authority):
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
             name = action.secret or settings.ca_secret
-            # An annotation records how far a replacement of the keys has come. It is dropped for a newly generated CA,
-            # which still trusts its predecessors, so that the replacement begins again.
+            # Without `authority`, a new CA was generated above, which still trusts the earlier ones (`retired`). The
+            # annotation that records the progress of a replacement is then dropped, so that the replacement begins
+            # again and revokes those too.
             progress = _replacement_annotation(observed.get(Secret, name) if authority else None)
             await _write_secret(kube, settings, name, "ca", values, progress)
         case IssueCertificate():
@@ -174,11 +180,13 @@ async def _apply_action(
                 old = data(observed.get(Secret, action.secret), "tls.crt")
                 pair = tls.issue(action.authority, action.common_name, list(action.sans), now, replaces=old)
             else:
+                # Only the bundle changes. An empty pair means that the Secret holds nothing but the bundle.
                 pair = tls.KeyPair(*action.keep)
             values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
             values = {key: value for key, value in values.items() if value}
             await _write_secret(kube, settings, action.secret, action.component, values)
         case StoreKeyring(document=document, history=history):
+            # `document` and `history` are the present keyring, which is empty in a new cluster.
             if not document:
                 ring = keyring.generate(now, secrets.token_bytes)
             else:

@@ -14,6 +14,11 @@ A *core* is the `Raft` object of one replica. It performs no I/O, and returns it
 in `Group.queue` until a flush appends it to the log, and then in `Group.pending` until its entry is applied. A log's
 *base* is the index of the last entry that it has discarded, and `released` is the index of its last checkpoint. An idle
 group *hibernates*: it suspends its timers until something wakes it.
+
+A *checkpoint* makes the state machine durable up to an index, so that the WAL may discard the entries up to there. A
+member that needs discarded entries *installs* a Raft snapshot instead, in three steps: `begin_install` records the
+intent in the WAL, the caller replaces the state machine's data, and `finish_install` resets the log. The core's
+`hold_apply` flag keeps it from handing out committed entries during an installation or a halt.
 """
 
 from __future__ import annotations
@@ -102,7 +107,8 @@ class MultiRaftEngine:
         if group in self.groups:
             raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.member_id}")
         log = self.log.groups.get(group)
-        # The placeholder for an unreadable state machine learns its durable index in `halt`, so call that first.
+        # An UnreadableStateMachine stands in for on-disk state that needs a newer version, so the replica starts
+        # halted. It takes its durable index from the log in `halt`, which must therefore be called first.
         halt = machine.halt(log, now) if log is not None and isinstance(machine, UnreadableStateMachine) else None
         durable = machine.durable_index()
         if log is None:
@@ -397,8 +403,8 @@ class MultiRaftEngine:
                     self.mark_corrupt(group, error)
                     continue
                 if rounds >= 2 and raft.log.applicable:
-                    # A round applies one batch per group. From the second round on, leave the rest to a later flush, so
-                    # that other groups and other work on the event loop are not starved.
+                    # More committed entries are waiting, because a round applies only one batch per group. From the
+                    # second round on, leave them to a later flush, so that the event loop's other work is not starved.
                     self.backlog[group.id] = group
                 else:
                     self.mark_dirty(group)
@@ -412,6 +418,8 @@ class MultiRaftEngine:
         if group.queue:
             self._propose_queued(group, raft, now)
         while (ready := raft.ready()) is not None:
+            # An external entry that was read back from the WAL lacks its payload. The listener keeps the messages that
+            # must wait until it has loaded the payload, and sends them itself.
             if group.log.has_read_external:
                 ready.messages = self._listener.hold_for_payloads(group, ready.messages)
             for message in ready.messages:
@@ -458,7 +466,11 @@ class MultiRaftEngine:
         self.log.save(group.log, hard, entries[start:] if start else entries, (group, ready.number))
 
     def _place(self, group: Group, raft: Raft, entry: LogEntry) -> PayloadWrite | None:
-        """Reserve a place outside the WAL for an entry's payload, or return None if it must stay in the WAL."""
+        """Reserve a place outside the WAL for an entry's payload, or return None if it must stay in the WAL.
+
+        This saves writing a large payload twice. The entry may never be committed, so the store accepts it only if
+        writing it changes nothing that is visible before the entry is applied.
+        """
         log = raft.log
         store = group.payloads
         first = log.applied + 1

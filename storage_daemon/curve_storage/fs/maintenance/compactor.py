@@ -10,6 +10,11 @@ from `policy` says which slices to replace, and which ranges the new ones cover.
 The file is not locked. Instead, the commit carries two counters as they were when the slices were read: the file's
 `truncations`, and the chunk's `layout`, which each compaction changes. The metaserver refuses the commit if either has
 changed. Concurrent writes are no conflict, because their slices stay on top of the new ones.
+
+A file system can have several object stores. A new slice goes to one of them, but the old slices may be in any. The
+*cold* store is a cheaper one for unchanged files, and `tiering` uses a compaction to move them there. The *session* is
+this process's identity at the metaservers. Its ID is part of the name of each new object, so that an uploaded object
+that never became part of a file (an *orphan*) can be recognized; see `Compactor.report_progress`.
 """
 
 from __future__ import annotations
@@ -140,6 +145,7 @@ class Compactor:
             totals.files += 1
             # `last_slice_seq` is the number of slices that the file has ever had. A single slice needs work only if it
             # is inline and lies beyond the first INLINE_LIMIT bytes, because such data must move to the object store.
+            # The inode does not say where the slice is, so this tests whether its length and the file's size allow it.
             may_be_temporarily_inline = inode.stored_bytes <= INLINE_LIMIT < inode.size
             if inode.last_slice_seq > 1 or may_be_temporarily_inline:
                 async for index in chunk_indexes(self._metadata, inode.ino):
@@ -201,8 +207,10 @@ class Compactor:
     async def _execute_in_store(self, chunk: Chunk, plan: Plan, store: int) -> bool:
         ino = chunk.inode.ino
         stores = self._session.stores
+        # `resolve` leads from a store that has been drained to the one that has its objects now.
         sources = {stores.table.resolve(each.objects.store) for _, each in plan.removed if each.objects}
-        # Verify that the stores to be read and written are really those of this file system.
+        # Verify that the stores are really those of this file system. In a wrong bucket or directory, the old objects
+        # would seem lost, and no mount would find the new ones.
         for store_id in sorted({store, *sources}):
             await stores.check(store_id)
         # This number becomes part of the object names, and counts how often the data has been compacted.

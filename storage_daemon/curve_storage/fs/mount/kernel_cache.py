@@ -15,6 +15,13 @@ the calling thread processes the reply, so the leader and this module assume the
 is *late* if its thread takes even longer. The mount then asks the leader to keep sending invalidations for its inodes.
 
 The kernel cannot be asked what it has cached, so `KernelCache` keeps its own record of what it has recently sent.
+
+A change by another mount thus proceeds as follows. The metadata client calls `watch` for each request whose reply the
+kernel may cache, which keeps a long poll open at the leader. `_poll_once` receives the changed inodes and starts
+`invalidate`. The next poll acknowledges them, except those that it lists as still unfinished.
+
+The kernel also caches an inode's access control list (ACL), which is an extended attribute. That cache has no timeout
+of its own, so an inode that may have an ACL needs special care in `cache_attributes`.
 """
 
 from __future__ import annotations
@@ -177,8 +184,9 @@ class KernelCache:
         timeout = self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
-        # The flag is never cleared, because this reply may be older than one that showed an ACL. With an ACL, the
-        # mode's group bits are its mask. If `has_no_xattrs` denied the ACL, the kernel would grant them to the group.
+        # The flag is never cleared, because this reply may be older than one that showed an ACL, and `has_no_xattrs`
+        # must not hide an ACL. With an ACL, the mode's group bits are only an upper limit for its entries. Without it,
+        # the kernel would take them for the permissions of the file's group, and could grant too much.
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
             sent.until = now + HOLD_SECONDS
@@ -210,7 +218,11 @@ class KernelCache:
         self._track(ino, self._now()).had_xattrs = True
 
     def on_acl_requested(self, ino: int, *, exists: bool) -> None:
-        """Record that the kernel caches an inode's ACL or its absence. Call this before and after the query."""
+        """Record that the kernel caches an inode's ACL or its absence.
+
+        Call this before the query for the ACL, so that an invalidation during it does not skip the inode, and again
+        after it, when `exists` is known.
+        """
         now = self._now()
         self._track(ino, now).until = now + HOLD_SECONDS
         if exists:
@@ -224,7 +236,8 @@ class KernelCache:
         uncached = self._uncached_until
         if uncached and now < max(uncached.get(parent, _NEVER), uncached.get(_ALL_DIRECTORIES, _NEVER)):
             return 0.0
-        # The kernel uses the name's former inode until it has processed this reply, so that one must stay tracked.
+        # The kernel uses the name's former inode until it has processed this reply, so that record must stay. There is
+        # only one record per name, so the new inode cannot be tracked, and must not be cached.
         former = self._names.get((parent, name))
         if former is not None and former.ino != ino and now < former.until:
             return 0.0
@@ -303,6 +316,7 @@ class KernelCache:
             if reply.term != state.term:
                 state.term = reply.term
                 state.number = 0
+            # The number is 0 if the poll has ended without an invalidation.
             if reply.number:
                 state.number = reply.number
                 unfinished = {*reply.attributes, *reply.names}

@@ -52,7 +52,8 @@ class DirectoryBackend:
 
     @asynccontextmanager
     async def store_for(self, object_request: ObjectRequest) -> AsyncIterator[ObjectStore]:
-        # Only a redirect between the servers of a volume names a holder. This server has merely inherited its address.
+        # Object servers on a Curve volume redirect clients to the active one, which the request then names as `holder`.
+        # A directory has no such redirects, so the request is meant for a server that had this address earlier.
         if object_request.holder:
             raise NotLeader(
                 "the request is addressed to a different object server", where=object_request.holder.address

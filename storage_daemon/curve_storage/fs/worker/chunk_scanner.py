@@ -7,6 +7,9 @@ A *chunk* is 64 MiB of a file. Each write adds a *slice* to it and puts it on th
 frees the *hidden* bytes that newer slices have overwritten, and moves *inline* data from the metadata to the object
 store. `policy` decides what is worthwhile, and is most thorough for an *idle* chunk, which has not been written for a
 while. A slice is *shared* if a snapshot or clone refers to it, so that rewriting it frees nothing.
+
+A quota directory is *urgent* if so much of its overwritten and deleted data awaits freeing that its writes are about to
+wait. It gets a scan of its own, which does not pause. The *routine* scan covers all other directories.
 """
 
 from __future__ import annotations
@@ -149,7 +152,8 @@ class ChunkScanner:
         # The file is deleted, and garbage collection will free all of it.
         if not (inode.links or inode.open_unlinked or inode.trash_links):
             self._leave_alone(changed, conditions)
-        # Loading the slices would recall a lease, which slows its holder down.
+        # A mount with a lease on the file changes it locally. Loading the slices would make it give the lease back and
+        # slow it down, which is worthwhile only if space is short.
         elif not inode.lease or conditions.short_of_space:
             try:
                 return await self._examine(changed, inode, conditions)
@@ -166,7 +170,8 @@ class ChunkScanner:
             return True
         wastes_quota = await self._wastes_quota(inode)
         effective = conditions._replace(short_of_space=conditions.short_of_space or wastes_quota)
-        # A snapshot must not make a tenant's writes fail, so quota is freed even if that takes space in the store.
+        # Rewriting shared slices stores their data twice, but still lowers the file's charge. A snapshot must not make
+        # writes fail for lack of quota, so in that case the slices are treated as unshared.
         shared = set[int]() if wastes_quota else chunk.shared
         if (plan := policy.choose(chunk.slices, effective, shared=shared)) is None:
             # Nothing is to be done now. The chunk stays listed if there will be, once it is idle or no longer shared.
@@ -189,6 +194,7 @@ class ChunkScanner:
             metrics.REWRITTEN.labels(self._name).inc(plan.rewritten_bytes)
         else:
             metrics.COMPACTIONS.labels(self._name, "conflict").inc()
+        # One compaction may not be enough, so the chunk stays listed until a later scan finds nothing left to do.
         return False
 
     async def _wastes_quota(self, inode: Inode) -> bool:

@@ -3,6 +3,11 @@
 A *drain* moves all objects of one store to another, so that the first can be removed. *Tiering* moves files that have
 not changed for a long time to the *cold* store, a cheaper one. The *table* lists the stores. Its version is 0 until a
 second store is added.
+
+The table is stored on the metaservers, and the MDS has a copy. A drained store goes from DRAINING (its objects are
+being copied) through MOVED (the originals stay until every mount knows of the copies) to REMOVED.
+
+Each partition has its own `StoreTasks` for tiering. Only that of the first partition runs `drain` and `measure`.
 """
 
 from __future__ import annotations
@@ -46,6 +51,7 @@ class StoreTasks:
         """
         table = self._session.stores.table
         pending = table.in_phase(StorePhase.DRAINING, StorePhase.MOVED)
+        # `_published_version` is the version of the table that this object has last sent to the MDS.
         if not pending and table.version == self._published_version:
             return
         async with stores.administer(self._cluster, self._name) as connected:
@@ -81,6 +87,7 @@ class StoreTasks:
             await tiering.move_unchanged(self._session, self._compactor, partition_ino, moved.inc)
         except Corruption as error:
             _log.error("a file has unreadable data and is not moved", filesystem=self._name, reason=str(error))
+        # Corruption is raised only after all intact files were moved, so the search is complete in that case too.
         self._last_scan = now()
 
     async def measure(self) -> None:

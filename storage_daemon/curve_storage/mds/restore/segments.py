@@ -1,5 +1,9 @@
 """Assign the segments in the copysets to a volume and its snapshots. This module performs no I/O.
 
+This is part of restoring the MDS's metadata from a backup, whose segment records (in `tables`) may be outdated. The
+copysets supply a volume's *facts*, the newest copy of its entry and snapshots, and its *traces*, which say what chunks
+they have. The caller calls `SegmentLayout.place` for each of `SegmentLayout.indices`, and commits the changes.
+
 A segment is in its copysets before a client can learn of it, and its chunk IDs contain its index and a serial number
 that increases with each allocation. A clone or rollback replaces all segments of the volume, and the facts record its
 serial number. The volume therefore consists of the segments from `EntryRecord.first_serial` on, and a snapshot of those
@@ -11,7 +15,9 @@ An *index* is a position of 1 GiB in the volume, which may have had several segm
 - a *held* segment, which only the snapshots with a number from `born` up to `died` include (`HeldSegmentRecord`);
 - a *freed* segment, which nothing uses (`FreedSegmentRecord`).
 
-`inventory` defines the traces of a volume, the parts of a segment and the generations of chunks.
+A segment is identified by the ID of its first chunk. Each copyset reports its *part* of the segment's chunks, and
+`traces.found` has the parts of the segments that the backup lacks or may place wrongly. If an earlier restore has
+allocated a chunk again in another copyset, the new chunk has a higher *generation*, and supersedes the old one.
 
 For example, index 0 is allocated with serial number 100, a snapshot is taken with the range 0 to 110, and a rollback
 gives the index a new segment with serial number 120, which becomes the volume's `first_serial`. Segment 120 is then the

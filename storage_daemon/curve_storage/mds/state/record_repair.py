@@ -31,7 +31,8 @@ def is_intact(key: str, copy: MemberCopy) -> bool:
 def choose(key: str, copies: Sequence[MemberCopy]) -> MemberCopy | None:
     """Choose, from the etcd members' copies of a record, an intact one with the newest revision, or return None.
 
-    The revisions of corrupt copies count too, because an older copy would undo an acknowledged change.
+    The revisions of corrupt copies count too, so the result is None if only those are the newest. An intact copy from a
+    member that lags behind would undo an acknowledged change.
     """
     newest = max((copy.revision for copy in copies), default=0)
     return next((copy for copy in copies if copy.revision == newest and is_intact(key, copy)), None)
@@ -47,7 +48,8 @@ async def repair(store: Store, key: str, damage: Corruption | NewerVersion) -> E
     good = choose(key, copies)
     if good is None:
         if len(copies) < 2 and isinstance(damage, Corruption):
-            # No other member has this key, so the key itself is corrupt. Read from another member next time.
+            # No other member has returned this key, so the damage may be in the key's own bytes, which a put cannot
+            # repair. The other members would then have the record intact under its true key, so load from one of them.
             store.switch_member()
         raise damage
     damaged = [copy.member for copy in copies if not is_intact(key, copy)]

@@ -16,6 +16,9 @@ Some terms recur in the records of volumes:
 - A *serial number* is the leading part of a segment's chunk IDs, and increases with each allocation.
 - A deleted volume is in the *trash* (its parent is `TRASH_ID`) until it is *purged*, which cannot be undone.
 - A restore of the metadata *skips* copysets that do not answer, if the administrator tells it to.
+- An encrypted volume or file system has a *data key*, which is stored *wrapped*: encrypted with a key of the keyring.
+
+This module only defines the fields. The rules for changing them are in the modules that the descriptions name.
 """
 
 from __future__ import annotations
@@ -84,7 +87,8 @@ class PendingClone(msgspec.Struct, frozen=True):
     """An unfinished clone of, or rollback to, snapshot number `sn` of `volume`.
 
     All segments that it creates have the serial number `serial` in their chunk IDs. A restore of the metadata sets
-    `generation`, so that these chunks supersede earlier allocations, because it may have moved the source's chunks.
+    `generation`, because it may have moved the source's chunks to other copysets, and the clone must follow them. If a
+    chunk then exists in two copysets, the one with the higher generation is valid.
     """
 
     volume: int
@@ -110,6 +114,8 @@ class PendingRestore(msgspec.Struct, frozen=True):
 
 class SharedAttachment(msgspec.Struct, frozen=True):
     """The attachment of a shared volume to one of its nodes. See `volumes.sharing`.
+
+    A shared volume is attached to several nodes, of which at most one, its *owner*, may write at a time.
 
     Attributes:
         epoch: The epoch at which the attachment began, which identifies it.
@@ -281,14 +287,16 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     """A snapshot of a volume. It is stored only after every copyset has taken it.
 
     Attributes:
-        group: The name of its group, or "".
+        group: The name of the group of snapshots of several volumes with which it was taken, or "".
         flushed: No write from before the snapshot can have remained in a node's cache.
         hidden: It exists only for the volumes that share its data.
         readable: It is in the list of snapshots that is sent to the copysets. Otherwise the copysets keep only what its
             clones need.
-        first_serial: The volume's `first_serial` when the snapshot was taken.
+        first_serial: The volume's `first_serial` when the snapshot was taken. From this and `end_serial`, a restore of
+            the metadata tells which of the segments in the copysets belong to the snapshot.
         end_serial: A serial number above those of its segments, and below those of all later ones.
-        group_cuts: The ID of each volume of its group, with the `sent_cut_version` that the group gave it.
+        group_cuts: The ID of each volume of its group, with the `sent_cut_version` that the group gave it. A restore
+            of the metadata hides the group's snapshots if one of the volumes has not reached that version.
     """
 
     volume: int
@@ -353,7 +361,12 @@ class HomeRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
-    """A client's session on an open volume. See `volumes.sessions`."""
+    """A client's session on an open volume. See `volumes.sessions`.
+
+    Attributes:
+        epoch, generation: Those of the volume when it was opened.
+        opener, attempt: Identify the client and number its attempts to open, so that a retry is recognized.
+    """
 
     id: str
     volume: int
@@ -382,7 +395,8 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         level: The highest feature level that the daemon supports.
         pool: The name of its pool, which need not exist yet. It never changes.
         kind: The `PoolKind` of that pool.
-        kept_ms: A recent value of the age counter on the disk; see `topology.disk_rollback`.
+        kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
+            itself is recognized; see `topology.disk_rollback`.
         may_return: It was retired only because its pool was abandoned, and is used again if it returns.
     """
 
@@ -431,7 +445,8 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         complete: All of its copysets are stored. Otherwise a repeated creation request resumes the work.
         kind: The `PoolKind` of mds.proto.
-        scatter_width: The lowest scatter width among its chunkservers when it was created.
+        scatter_width: The lowest scatter width among its chunkservers when it was created. A chunkserver's scatter
+            width is the number of others with which it shares a copyset.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
         abandoned: It is being deleted together with its volumes; see `pool_abandonment`.
         zones: The number of zones that each of its copysets must span.

@@ -4,6 +4,10 @@
 2. Mark each volume as purged and delete its snapshots. Only then delete segments, whose absence would read as zeros.
 3. Retire the chunkservers that are down.
 4. Delete the pool. Its tombstone makes a returning chunkserver delete its replicas; see `pool_deletion`.
+
+A *local* pool has one replica on the disks of one node, so nothing can rebuild a lost disk, and the ordinary deletion
+of its volumes would wait for that disk forever. A *tombstone* is the record that remains of a deleted pool. A *restore*
+is one of the MDS's metadata from a backup, and a *finding* is a notice that it leaves for the administrator.
 """
 
 from __future__ import annotations
@@ -79,7 +83,9 @@ def find_volumes(tables: Tables, pool: PoolRecord) -> list[EntryRecord]:
     """Return the volumes of a local pool, including deleted ones, with each clone before its source."""
     if pool.id not in tables.pools:
         return []
-    # A restore renames a pool whose name was reused after the backup, so the segments count too.
+    # A restore renames a pool whose name was reused after the backup, but its volumes still have the old name. So a
+    # volume also counts if it or a snapshot has a segment in this pool's copysets, whose keys begin with the pool's ID.
+    # A clone has a higher ID than its source, which gives the order.
     return [
         entry
         for _, entry in sorted(tables.entries.items(), reverse=True)
@@ -137,6 +143,8 @@ async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int)
         await context.state.commit(replace(entry, sources=(), pending_clone=None, pending_restore=None))
         await _delete(context, [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()])
         await _delete(context, tables.segments_of(volume).copy().values())
+        # *Held* segments are kept for snapshots, and *freed* ones await the deletion of their chunks. The entry goes
+        # last, because it is how a repeated request finds the volume.
         freed = [each for each in tables.freed.values() if each.volume == volume]
         kinds = restore_findings.VOLUME, restore_findings.DATA_SKIPPED
         findings = [tables.findings[kind, volume] for kind in kinds if (kind, volume) in tables.findings]
@@ -153,8 +161,9 @@ async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
     """Retire the pool's chunkservers that are down or have failed, and hold no copyset of another pool."""
     tables = context.tables
     members = context.members_of_pool(pool)
-    # A disk that was not being drained may be used again if it returns (`may_return`). Its age counter (`kept_ms`) is
-    # reset, so that it is not refused even if it returns as an older copy; see `disk_rollback`.
+    # A disk that was not being drained may be used again if it returns (`may_return`). The MDS normally refuses a disk
+    # that was reverted to an older copy of itself, which it detects with `kept_ms`; see `disk_rollback`. None of this
+    # disk's data is needed any more, so that value is reset.
     lost = [
         replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
         for record in tables.chunkservers.values()

@@ -2,6 +2,10 @@
 
 `tables` holds the records from etcd, and `monitor` what the heartbeats have reported. `view.model` defines the fields
 of the views. A *suspect* is a copyset that may be unhealthy, and only suspects are examined for repairs.
+
+A chunkserver is ONLINE, then UNSTABLE once it misses heartbeats, and OFFLINE when it has been silent for so long that
+its replicas must be rebuilt. An UNSTABLE one is neither `online` nor `offline` in its view. A replica is *halted* if it
+needs a newer version to continue. A copyset is *unestablished* until each initial member has reported its replica.
 """
 
 from __future__ import annotations
@@ -40,6 +44,8 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         online=online is OnlineState.ONLINE and state is not None,
         offline=online is OnlineState.OFFLINE or record.admin == RETIRED,
         draining=record.admin != READWRITE or disk is DiskState.ERROR,
+        # An empty disk of a local pool may be the bare mount point of an unmounted disk. Data that is moved there would
+        # disappear when that disk is mounted again.
         writable=disk in (DiskState.NORMAL, DiskState.FORMATTING)
         and not may_be_mount_point(tables, monitor, chunkserver, now),
         warmed_up=monitor.is_warmed_up(chunkserver, now),
@@ -78,7 +84,9 @@ class LazyCopysetViews(Mapping[CopysetKey, CopysetView]):
         pool = self._tables.pools[record.pool]
         report = monitor.leaders.get(key)
         learners = report.learners if report is not None else ()
+        # These have a replica without being members: either they are joining (learners), or the replica is left over.
         outsiders = [holder for holder in monitor.holders.get(key, ()) if holder not in record.members]
+        # The members that should not become leader: clients cannot reach them, they lag behind, or they are halted.
         unreached = report.unreached + report.behind if report is not None else ()
         return CopysetView(
             key=key,
@@ -122,6 +130,7 @@ def find_suspect_copysets(tables: Tables, monitor: ClusterMonitor, now: float) -
             result.update(state.leads if state is not None else ())
         elif state.missing or state.corrupt or state.halted:
             result.update(state.missing, state.corrupt, state.halted)
+    # A member without a chunkserver record is missed by the loop above, and certainly is not healthy.
     for chunkserver_id in tables.copysets_of.keys() - tables.chunkservers.keys():
         result |= tables.copysets_of[chunkserver_id]
     return result & tables.copysets.keys()

@@ -5,6 +5,8 @@ from the `ledger`.
 
 A *tenant* is the namespace of a volume's PVC, or else its owner. A volume's *reclaimable* bytes are freed only if the
 deleted clones that need its data are purged with it. These form its *group*, and may belong to other tenants.
+The group includes the volume itself only if that is still in the trash. A volume that was purged earlier keeps the data
+that its clones need, and so can have reclaimable bytes too.
 """
 
 from __future__ import annotations
@@ -83,6 +85,8 @@ def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, pro
 
     A deleted clone is charged almost nothing, but its chunks take memory on the MDS and on the chunkservers. The
     tenant with the most segments in the trash loses its emptiest volumes.
+
+    `provisionable` is the total size of the volumes in a full pool. Segments are counted by their size in bytes.
     """
     sizes: Counter[str] = Counter()
     volumes: dict[str, list[_TrashedVolume]] = {}
@@ -91,6 +95,8 @@ def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, pro
             continue
         size = tables.allocated(entry.id)
         account = ledger.account(entry.id) if size else None
+        # Purging removes no segments that a live clone or snapshot needs. An estimate means that the volume has not
+        # been measured yet, so it is unknown how empty it is.
         if account is not None and account.need is Need.TRASH and not account.is_estimate:
             sizes[account.tenant] += size
             trashed = _TrashedVolume(account.charged / size, entry.deleted_ms, entry.id)

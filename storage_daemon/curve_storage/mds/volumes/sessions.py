@@ -81,6 +81,7 @@ class Sessions:
             self._touch(present)
             return entry, present
         if write:
+            # Generations, like epochs, follow the clock, so that none is issued twice even if etcd loses changes.
             entry = msgspec.structs.replace(entry, generation=self._context.next_epoch(entry.generation))
         token = f"{self._context.rng.getrandbits(64):016x}"
         session = SessionRecord(
@@ -166,8 +167,8 @@ class Sessions:
             kind, epoch, generation, token = session_id.split(".")
             if kind not in ("w", "r") or len(token) != 16:
                 raise ValueError
-            # Reject a writer with generation 0. That value means that no write token was issued in this epoch, so the
-            # epoch passes to the next node without fencing.
+            # A volume has generation 0 until a writer opens it in its epoch, and until then passes to the next node
+            # without fencing. Renewing a made-up session with generation 0 would create a writer that is never fenced.
             if not (0 <= int(epoch) < _UINT32_LIMIT and (1 if kind == "w" else 0) <= int(generation) < _UINT32_LIMIT):
                 raise ValueError
             return SessionRecord(

@@ -6,6 +6,11 @@ because its hidden directory belongs to a maintenance session, after whose end t
 A *maintenance session* is this service's access to a file system's metadata and objects. A backup reads a snapshot of
 the directory, whose ID is the header's `sn`. `Packer` divides the snapshot into *pieces* of data and *pages* that group
 them. A data piece consists of *parts*, which are ranges of the *slices* in which files store their data.
+
+A *task* is the stored record of a backup or restore, and a *run* is its execution, whose `save` updates the record. The
+task's `source` is the *header* that describes the backup. A backup runs `take_snapshot`, `upload` and
+`delete_temporary_snapshot`. A restore is admitted by `check_target`, and `fill` then builds the directory under a
+hidden name. `check_metadata` is a step of a verification. A backup's *index* is the object that lists its contents.
 """
 
 from __future__ import annotations
@@ -81,7 +86,10 @@ async def _open_session(context: TermContext, path: str) -> AsyncIterator[Mainte
 
 
 async def describe_source(context: TermContext, path: str, snapshot_name: str) -> tuple[BackupHeader, int]:
-    """Describe a quota directory or its state in a snapshot, and also return the file system's creation time."""
+    """Describe a quota directory or its state in a snapshot, and also return the file system's creation time.
+
+    The time goes into the backup's ID, to tell the file system from an earlier one of the same name.
+    """
     filesystem, directory = _split(path)
     header = BackupHeader(id="", cluster_id=await context.get_cluster_id(), filesystem=filesystem, volume_path=path)
     if not (directory or snapshot_name):
@@ -148,7 +156,8 @@ async def upload(run: TaskRun) -> None:
 async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Add the pages of the task's directory in its snapshot."""
     source = run.task.source
-    # If the user has named an existing snapshot, this is its name. Pinning keeps it readable even if it is deleted.
+    # Despite its name, this property gives an existing snapshot if the user has named one. Pinning the snapshot below
+    # keeps it readable even if it is deleted.
     name = run.temporary_snapshot_name
     async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
         if snapshot.id != source.sn:
@@ -162,7 +171,7 @@ async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
         packer = Packer()
         await run.save(done_bytes=0, total_bytes=tree.usage.bytes)
         async for items in catalog.read_pages(session.metadata, snapshot, tree):
-            # One slice can become hundreds of pieces.
+            # One slice can become hundreds of pieces, so let other tasks run after every few items.
             async for item in cooperatively(items, 16):
                 for page in packer.add(item):
                     await uploader.add(page, reader.read)
@@ -296,9 +305,11 @@ async def fill(run: TaskRun) -> None:
         # The directory records its origin, by which a repeated step recognizes that it has finished already.
         if not await restore.is_restored(session, target, origin):
             async with await _open_backup(run) as reader:
+                # A partial restore writes zeros for lost data. Any other fails, and should do so before it copies.
                 if not task.partial:
                     await reader.backup.check_known_damage()
                 tree = await reader.check()
                 await restore.fill(session, target, tree, reader.pages(), origin=origin, read=reader.read_object)
             _files.labels("restore").inc(task.source.files)
+    # For a directory, `volume_id` holds its inode number.
     await run.save(volume_id=await find_ino(run.context, task.target.path))

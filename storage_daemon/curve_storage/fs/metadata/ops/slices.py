@@ -15,6 +15,11 @@ for deletion. *Preallocated* ranges are charged to the quotas in advance, but ha
 
 A command blocks all others of its partition, so an operation on many slices is done in *steps*. Each step leaves a
 valid file and replies with EINPROGRESS, and the client repeats the command.
+
+A mount acknowledges writes before it sends them, so it *reserves* their quota beforehand. A mount with a *write lease*
+changes files locally, and records the commands in a *journal* that it sends later. The inode's counters tell clients
+which cached data is still valid: `version` counts changes of the content, `truncations` the times that a range was
+zeroed, and `layout` the compactions, which replace slices without changing the content.
 """
 
 from __future__ import annotations
@@ -79,9 +84,10 @@ def write(partition: Partition, request: Write) -> InodeReply:
     _add_slices(partition, inode, request.slices)
     is_charged = inode.links > 0 or inode.open_unlinked
     if inode.layout and is_charged and partition.reserving_session:
-        # A mount reserves no quota for overwriting a file that is already charged for its whole size. But if the file
-        # is sparse, a compaction (`layout` counts them) may have lowered the charge without the mount's knowledge. Its
-        # writes are already acknowledged, so growth within the old size is charged without a check.
+        # This write relies on a reservation. A file is charged for its stored bytes, including overwritten ones, but at
+        # most for its size, so a mount reserves nothing for writing within a file that has reached that limit. If the
+        # file is sparse, a compaction may since have lowered the charge without the mount's knowledge. The write is
+        # already acknowledged, so growth within the old size is charged without a check. Only the rest is checked.
         within_size = inode.allocated_after(size, 0) + inode.xattr_bytes - before
         partition.charge_quota(inode, within_size, checked=False)
         before += within_size
@@ -236,6 +242,7 @@ def _new_version(partition: Partition, inode: Inode) -> int:
         fail(errno.EISDIR if inode.is_directory else errno.EINVAL)
     partition.mark_changed(inode)
     inode.version += 1
+    # If a lease's journal is lost, its version numbers are assigned again. The lease's ID tells the two uses apart.
     inode.version_lease = partition.lease
     return inode.charged_bytes
 
@@ -281,6 +288,7 @@ def is_valid_slice(partition: Partition, file_slice: Slice) -> bool:
     if not _is_within_chunk(file_slice) or ((salt or partition.state.encrypted) and len(salt) != SALT_BYTES):
         return False
     if file_slice.objects is not None:
+        # Each piece has a checksum of 4 bytes. A slice with a salt is encrypted, and has authentication tags instead.
         pieces = 0 if salt else -(-length // PIECE_SIZE)
         return not file_slice.data and len(file_slice.objects.checksums) == 4 * pieces
     return length <= MAX_JOURNALED_DATA and len(file_slice.data) == (encrypted_size(length) if salt else length)
@@ -317,6 +325,7 @@ def put_slice(partition: Partition, inode: Inode, file_slice: Slice) -> None:
     """Add a file's newest slice, and list its chunk for the maintenance worker if it could need compaction."""
     inode.last_slice_seq += 1
     store_slice(partition, inode, inode.last_slice_seq, file_slice)
+    # A file's first slice has nothing to be merged with, so it needs compaction only if its data must be moved.
     if inode.last_slice_seq > 1 or file_slice.is_temporarily_inline:
         _mark_chunk_changed(partition, inode, file_slice.offset // CHUNK_SIZE)
 
@@ -364,7 +373,8 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
         return
     if file_slice.objects is not None:
         # The retention period of garbage counts from this time. No reader needs the data of a deleted quota directory,
-        # but a metadata dump may. `held_since` is MAX_INT64 unless objects are being kept for one.
+        # but a dump (a saved copy of the file system's metadata) may still refer to it. `held_since` is MAX_INT64
+        # unless objects are being kept for a dump.
         time = (
             DUE_IMMEDIATELY
             if partition.is_in_deleted_quota_dir(inode) and space.held_since(partition) == MAX_INT64
