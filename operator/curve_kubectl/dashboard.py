@@ -31,7 +31,7 @@ def open_dashboard(
     cluster = _find_cluster(kubectl)
     account = service_account or names.dashboard_viewer(cluster)
     token = read_own_token(kubectl) if own_token else create_token(kubectl, account)
-    # The API server's service proxy is no alternative, because it removes the Authorization header.
+    # Forward to a pod. The API server's service proxy would remove the Authorization header, which carries the token.
     pod = choose_pod(kubectl, cluster)
     remote = names.DASHBOARD_PORT
     try:
@@ -59,7 +59,8 @@ def _find_cluster(kubectl: Kubectl) -> str:
 def choose_pod(kubectl: Kubectl, cluster: str) -> str:
     """Return the name of a running pod of the dashboard. Raises Unavailable if there is none.
 
-    Given the Service, kubectl would choose by labels alone, and could send the user's token to a static pod.
+    Given the Service, kubectl would choose a pod by its labels alone. Any kubelet can publish a static pod with those
+    labels, so a compromised node could receive the user's token. `own_pods` leaves static pods out.
     """
     namespace = kubectl.namespace
     labels = selectors.match_labels(names.labels(cluster, names.DASHBOARD))

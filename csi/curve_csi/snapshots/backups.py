@@ -54,7 +54,9 @@ class Backups(ABC):
     async def reserve_snapshot(self, name: str, source: str, parameters: Mapping[str, str]) -> bool:
         """Take the snapshot for a backup in advance if it must be taken at the same instant as those of other PVCs.
 
-        Returns whether that is the case.
+        A snapshot schedule can ask for that, and only the block driver implements it. The snapshot is *reserved* under
+        a name that is derived from the backup's. Returns whether the snapshotclone service should look for it, and
+        upload it instead of taking one of its own.
         """
         return False
 
@@ -157,7 +159,8 @@ class Backups(ABC):
     async def find(self, name: str = "") -> list[pb.Backup]:
         """Return all backups, or only those called `name`, oldest first.
 
-        An unreadable backup matches `name` if its ID contains the short tag that is derived from that name.
+        The ID of a backup contains a *tag*, a short hash of its name, if that name contains a UUID as those from
+        Kubernetes do. An unreadable backup matches `name` if it has that name's tag.
         """
         return [each for each in await self._client.list_backups(name=name) if each.state != pb.STATE_DELETING]
 

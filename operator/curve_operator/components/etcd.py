@@ -145,7 +145,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         plan.wait_for(advice)
     change, waiting = context.etcd_next
     if membership != member_list.load_stored(settings, observed):
-        # Store the member list first. A learner must not be promoted while it is still allowed to start without data.
+        # Store the member list in this reconcile, and change etcd in a later one. The stored list may still allow a
+        # learner to start without data. As a voter, it could then return without the entries that it has acknowledged.
         change = None
     elif change is not None and change.step == "defragment":
         # The stored time spaces out the defragmentations of the members.
@@ -161,7 +162,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         for each in membership.members
     )
     members = len(membership.members)
-    # `gate` says why no running member may be restarted now.
+    # `gate` says why no running member may be restarted now. Two voters are treated like a change in progress, because
+    # restarting either would lose the quorum.
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
     if observed.etcd.known and (change or len(membership.voters) == 2):
         gate = gate or "the etcd membership is changing"
@@ -179,7 +181,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,
     )
-    # Apply the change, unless it would result in two voters before the budget that protects them is stored.
+    # A change that leads to two voters waits until the PodDisruptionBudget that forbids their eviction is stored.
     if change is not None and not (
         context.etcd_has_two_voters and len(membership.voters) != 2 and _budget_changes(plan)
     ):
@@ -187,6 +189,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     # This only reports members that share a node. `next_change` moves them, by adding one before it removes another.
     nodes = [each.node for each in membership.voters]
     if observed.etcd.known and len(set(nodes)) < len(nodes) and context.etcd.uses_host_paths:
+        # A move is under way if there is a surplus member, and is about to start if there is a better node. `shunned`
+        # has the nodes to avoid, because a member has recently failed to join there.
         moving = members > settings.etcd.count or context.etcd.placement.better_node(
             nodes, membership.shunned, context.now
         )
@@ -212,6 +216,7 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
     settings = context.settings
     membership = context.membership
     counted = count(context)
+    # There is a token only while etcd has no quorum. It differs for each outage, so an old annotation has no effect.
     if confirmation := member_list.confirmation_token(settings, membership):
         waiting = (
             "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "
@@ -263,6 +268,8 @@ def trust_hash(bundle: bytes) -> str:
     """Return a hash of the CAs in etcd's trust bundle, or "" if there is only one and its dates are the original ones.
 
     etcd reads the bundle only at startup. The hash goes into the pod template, so that a change restarts the members.
+    The bundle changes when it gains or loses a second CA, and when a CA that a wrong clock has dated in the future is
+    signed again with an earlier start.
     """
     authorities = sorted(bundle.decode(errors="replace").split("-----BEGIN")[1:])
     return names.short_hash("".join(authorities), 16) if len(authorities) > 1 or has_corrected_dates(bundle) else ""

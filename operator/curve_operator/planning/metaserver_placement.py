@@ -4,8 +4,14 @@ An existing metaserver stays where it is, unless there are too many, or it share
 nodes.
 
 A metaserver stores the inodes and directories of shared file systems. A slot is one metaserver with its directory or
-PVC. It reports a zone and a server name to the MDS. The server name is that of its node, unless there are too few nodes
-and the zone is simulated (see `model.placement`). Parameters named `own` have the real zone of each node.
+PVC. It reports a zone and a server name to the MDS. The server name is normally that of its node.
+
+With fewer nodes than zones, the zones are *simulated*. The MDS allows a server in only one zone, so the node n1 then
+appears as several servers, such as n1-zone1 and n1-zone2. When more nodes arrive, a metaserver is moved to the real
+zone of its node, which is its `target_zone` meanwhile. Variables named `own` have the real zone of each node.
+
+The spec gives three numbers: the `count` of metaservers, the `replicas` of each copyset, and the `zones` that those
+must span. This module only computes the layout. The metaservers that it leaves out are drained and deleted later.
 """
 
 from __future__ import annotations
@@ -53,6 +59,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     released = set(observed.status.metaservers_released)
     # Existing metaservers are kept first, because they hold data.
     held = [slot for slot in _existing_slots(observed) if slot.node in allowed and slot.name not in released]
+    # Only new metaservers need a node that exists and matches the selector, so `held` is not filtered.
     selector = desired.pods.node_selector.items()
     locations = [
         location for location in locations if location.node in known and selector <= known[location.node].labels.items()
@@ -71,6 +78,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
         used = released | {slot.name for slot in (*held, *slots)}
         paths = (f"{desired.directory}/meta{index}" for index in itertools.count())
         path = next(each for each in paths if names.metaserver_name(settings.name, location.node, each) not in used)
+        # The directory belongs to another cluster, so give up this node.
         if (location.node, path) in observed.path_conflicts:
             locations = [other for other in locations if other.node != location.node]
             continue
@@ -178,8 +186,10 @@ def _next_location(
     zones = Counter(_zone(slot, own) for slot in slots)
     nodes = Counter(slot.node for slot in slots)
     servers = {slot.server for slot in slots}
-    # The second test excludes the real zone of a node that still has metaservers in simulated zones.
+    # In a real zone, the server name is a node name. The second test therefore excludes the server n1 while that node
+    # still has metaservers under names such as n1-zone1.
     free = [location for location in locations if location.server not in servers and not nodes[location.server]]
+    # Every server is taken and the zones are covered, but a copyset would still lack members, so servers are shared.
     if not free and len(slots) < desired.replicas and len(zones) >= desired.zones:
         free = [
             _Location(slot.node, slot.zone, slot.server) for slot in slots if slot.node in {p.node for p in locations}

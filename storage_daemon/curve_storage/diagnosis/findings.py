@@ -1,4 +1,8 @@
-"""Derive all findings from the state of a cluster."""
+"""Derive all findings from the state of a cluster.
+
+A `ClusterState` is what the MDS, the daemons' metrics and Kubernetes have reported at one time. Each `check_` function
+applies a group of rules to it. The *catalog* lists all kinds of findings with their texts.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +23,11 @@ from curve_storage.diagnosis.rules.nodes import check_nodes
 def derive_findings(
     state: ClusterState, before: ClusterState | None = None, *, namespaces: Collection[str] | None = None
 ) -> list[Finding]:
-    """Return the problems of a cluster, worst first. `causes.fold` combines those that have one cause.
+    """Return the problems of a cluster, worst first. The caller may group them by cause with `causes.fold`.
 
     Args:
-        before: The state of a few seconds earlier. Without it, slow disks, errors and partitions go unnoticed.
+        before: The state of a few seconds earlier, to see how counters have grown. Without it, the state is compared
+            with itself, so slow disks, errors and network partitions go unnoticed.
         namespaces: If given, return only what the tenant of these namespaces may see.
     """
     found = [
@@ -36,6 +41,7 @@ def derive_findings(
     found += check_network(state, before or state, tuple(found))
     if state.kubernetes:
         found += check_kubernetes(state, state.kubernetes)
+    # `rank` is the order of the catalog. Findings of one kind about one subject are merged into the most severe one.
     found = merge(sorted(found, key=lambda finding: (SEVERITIES.index(finding.severity), rank(finding))))
     if namespaces is None:
         return found
@@ -56,8 +62,9 @@ def examine(states: Sequence[ClusterState]) -> list[Finding]:
 
 def _check_completeness(state: ClusterState) -> Iterator[Finding]:
     """Yield findings on the parts of the state, and on the daemons' metrics, that could not be read."""
-    # `unknown` maps each missing part to a reason, and `reported` has the reasons that need no finding here. An
-    # unreachable MDS and a failing backup target have their own findings, and backups are optional.
+    # `unknown` maps each missing part to a reason, and `reported` has the reasons that need no finding here. If the
+    # part "status" is missing, the MDS is unreachable. That has its own finding, which covers all parts with the same
+    # reason. So has a failing backup target. NO_BACKUP_STORE means that none is configured, which is allowed.
     reported = {state.unknown.get("status"), NO_BACKUP_STORE}
     if (store_up := state.values("curve_snapshotclone_store_up")) and not any(store_up):
         reported.add(state.unknown.get("backups"))

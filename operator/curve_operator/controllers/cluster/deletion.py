@@ -40,7 +40,7 @@ FILESYSTEM_DELETION_TIMEOUT = timedelta(minutes=3)
 
 
 def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> None:
-    """Set the DeletionBlocked condition, with the command that forces the deletion."""
+    """Set the DeletionBlocked condition, with the obstacles in `found` and the command that forces the deletion."""
     plan.conditions.append(
         ConditionUpdate(
             "DeletionBlocked",
@@ -87,7 +87,8 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
     if not settings.confirm_deletion:
         plan.add(ConfirmDeletion("nothing depends on the cluster any more"))
         return
-    # The StatefulSets are deleted after the wipe, so the wipe is complete if none is left.
+    # The StatefulSets record where the data is, so they are only scaled to 0 now, and deleted after the wipe. The wipe
+    # is therefore complete if none is left.
     workloads = observed.objects.of_kind(StatefulSet)
     if settings.wipe_data and workloads:
         for workload in workloads:
@@ -118,7 +119,12 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
 
 
 def running_pods(observed: ObservedCluster) -> tuple[str, ...]:
-    """Return the names of the daemon pods that may still write. Pods on unreachable nodes are ignored."""
+    """Return the names of the pods that may still write to the data that is to be wiped.
+
+    The maintenance worker and the dashboard store nothing on the nodes, and are not stopped for the wipe. A pod on an
+    unreachable node may never terminate, and that node is not wiped anyway. A pod without a node counts, because it
+    may still start.
+    """
     ready = _ready_nodes(observed)
     return tuple(
         pod.name
@@ -172,6 +178,7 @@ def _data_paths(settings: ClusterSettings, observed: ObservedCluster) -> dict[st
             if place is not None:
                 node, path = place
                 found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else role.WIPE_OPTION, path))
+    # A former etcd member may have left its directory behind, without a StatefulSet that records it.
     for each in member_list.load_or_rebuild(settings, observed).former:
         if each.node and observed.get(StatefulSet, each.name) is None:
             found.setdefault(each.node, []).append((etcd.WIPE_OPTION, member_list.directory(settings, each.name)))

@@ -6,6 +6,10 @@ further stores and metadata partitions. Each step waits for the one before it, u
 A file system is *lost* if it once existed but the MDS no longer has it, for example after a restore of an older
 metadata backup. The resource is then rejected. If the restore has found the file system on the metaservers, an
 administrator can *adopt* it, which registers it under its name again.
+
+`observed.reported` is what the MDS and the metaservers say now, and its `record` is the MDS's file system of this name.
+`observed.status` is what earlier reconciles have stored in the resource. Without S3, the object store is on a block
+volume, `observed.volume`. Its data is *orphaned* if it belongs to a lost file system.
 """
 
 from __future__ import annotations
@@ -75,11 +79,13 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
     store_condition = _plan_store(desired, observed, now, plan)
     # A condition that is True only reports a missing standby pod, which holds nothing up.
     store_problem = None if store_condition is None or store_condition.ok else store_condition
+    # A file system of this name in another object store is not this resource's.
     record = observed.own_record(desired.store)
     created = record is not None and record.state == "ready"
     if store_problem is None and observed.reported.store_error:
         store_problem = ConditionUpdate("StoreReady", False, "Unreachable", observed.reported.store_error)
-    # An existing file system continues with the credentials that the MDS already has.
+    # The options have the S3 address and credentials, and are None if the Secret is unusable. That prevents only the
+    # creation: an existing file system continues with the credentials that the MDS already has.
     if observed.options is None:
         _add_condition(plan, ConditionUpdate("CredentialsRead", False, "BadSecret", observed.options_error))
     if store_problem is not None or created:
@@ -164,6 +170,7 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
     record = observed.reported.record
     if desired.problems:
         return ConditionUpdate("Accepted", False, "BadSpec", "; ".join(desired.problems))
+    # The remaining checks need the MDS. Without its answer, a missing record means nothing.
     if observed.reported.error:
         return None
     recreate_hint = "delete and recreate this resource to get an empty file system"
@@ -182,6 +189,8 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
     if record is not None and desired.spec.encrypted and not record.encrypted:
         text = "the cluster already has a file system with this name, which is not encrypted: use another name"
         return ConditionUpdate("Accepted", False, "NameTaken", text)
+    # The status has an ID only if the file system once existed. The remaining cases differ in what is left of it: the
+    # objects on its volume, only the metadata that a restore has found, or nothing.
     if observed.has_orphaned_data:
         text = (
             "the file system was deleted in the MDS, or etcd was restored from an older backup. Its "

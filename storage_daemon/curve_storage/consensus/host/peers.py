@@ -11,6 +11,10 @@ The engine is told of three events:
 - A peer has *restarted* if its incarnation has risen. Its leader leases are then void.
 - A peer has *timed out* if its frames have stopped. The hibernating groups that it leads are woken.
 - A peer is *suspected* if the connection to it is lost. The groups that it leads hold elections once its lease expires.
+
+A *leader lease* is the time for which followers promise to elect no other leader. The notice of a peer that has timed
+out is kept apart for a while, so that a chunkserver can estimate how many new chunks will fit on that peer's disk when
+it returns.
 """
 
 from __future__ import annotations
@@ -25,7 +29,8 @@ from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 KEEPALIVE_FRACTION: Final = 0.45
 """The keepalive interval, as a fraction of the election timeout.
 
-An idle host ticks its groups when it sends keepalives, so this must be shorter than `RaftConfig.pause`.
+An idle host ticks its groups when it sends keepalives, so this must be shorter than `RaftConfig.pause`, the gap between
+ticks from which a group concludes that its process was suspended.
 """
 PEER_TIMEOUT_FRACTION: Final = 0.85
 """The time without frames after which a peer times out, as a fraction of the election timeout.

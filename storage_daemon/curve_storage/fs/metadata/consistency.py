@@ -6,11 +6,19 @@ It recomputes every counter from the keys that it summarizes, and checks each in
 of keys are listed in `keys`. These terms are used:
 
 - A *slice* is the record of one written range of a file. Its data is in objects or *inline*, in the record itself.
+  Inline data at the start of a file stays there and counts as `small`. Elsewhere it is temporary, until a compaction.
 - A *shared* slice has a further record, which counts the files and the snapshots that refer to it. A snapshot's
   reference is a *hold*. One quota directory owns the data, and the clones in others *borrow* it.
+- A snapshot stores its inodes and slices in *pages*. A slice that changes while the snapshot is being taken is
+  *captured* under a key of its own.
 - *Garbage* is a removed slice whose objects have yet to be deleted.
 - The *listing index* has a directory's entries by their position in listings, instead of by name.
-- A *referral* is an entry of the root directory whose inode is in another partition.
+- A *referral* is an entry of the root directory whose inode is in another partition. Partition 0 has the root, and
+  every other partition has a copy of its inode.
+
+An inode that has lost its last name is either kept by entries in the trash (`trash_links`), or *unlinked*: it waits in
+a queue for its removal. The quota counts it only while a mount has it open (`open_unlinked`). When a quota directory is
+deleted for good, its record goes first and its inodes follow gradually, so fewer checks apply to them.
 """
 
 from __future__ import annotations
@@ -214,6 +222,7 @@ class _ConsistencyCheck:
                         _leading_number(key),
                         f"the key {key.hex()}, or a key that it refers to, is unreadable: {error}",
                     )
+        # A quota directory in the trash does not count towards the quota of the file system.
         counted = [used for ino, used in self._used.items() if ino not in self._trashed_quota_dirs]
         found = QuotaUsage(sum(one.bytes for one in counted), sum(one.files for one in counted))
         yield from _check_usage(ROOT_INO, "the file system", other_partitions.own_usage(self._partition), found)
@@ -339,7 +348,8 @@ class _ConsistencyCheck:
             self._space[page.quota_dir].snapshot_metadata += len(value)
             references = [reference for reference, _ in snapshot_pages.references(page.items)]
         else:
-            # A CAPTURED key has the snapshot's ID, followed by the key of the shared slice.
+            # A CAPTURED key has the snapshot's ID, followed by the key of the shared slice. NOT_HELD marks a slice that
+            # is newer than the snapshot, and so is not part of it.
             references = [] if value == sharing.NOT_HELD else [key[9:]]
         for reference in references:
             self._snapshot_references[reference] += 1
@@ -391,6 +401,7 @@ class _ConsistencyCheck:
         if being_removed:
             for _, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
                 self._space[inode.quota_dir].slice_records += slices.decode_slice(encoded).record_bytes
+            # The removal finds an inode by its name, or by the DELETED_DIR key of a directory that is being emptied.
             if inode.links and not self._names[at] and partition.get(keys.key(keys.DELETED_DIR, ino)) is None:
                 yield ino, "the inode's quota directory was deleted, but the inode is not queued for removal"
             return
@@ -476,6 +487,7 @@ class _ConsistencyCheck:
     def _check_quota_dir(self, key: bytes, value: bytes) -> Iterator[Problem]:
         quota_dir = decode_quota_dir(value)
         entry = self._partition.get(keys.key(keys.ENTRY, ROOT_INO) + quota_dir.name)
+        # A quota directory is not attached while it is in the trash or is being restored.
         if quota_dir.is_attached and (entry is None or directories.decode_entry(entry).ino != quota_dir.ino):
             yield quota_dir.ino, f"the quota directory {quota_dir.name!r} has no entry in the root directory"
         yield from _check_usage(quota_dir.ino, "the quota directory", quota_dir.usage, self._used[quota_dir.ino])

@@ -15,6 +15,9 @@ from its *journal*.
 
 Sessions also record how long a mount has been out of contact, which of its objects it may still commit, and when it
 last reported its open files. Garbage collection and the search for orphaned objects rely on the last two.
+
+A mount uploads data as objects first, and then *commits* them with a command that adds them to a file. Until the
+upload, the data is a *staged write* on the node's disk. The *store table* lists the file system's object stores.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ class MountSession(msgspec.Struct, array_like=True):
         silent = had_limit and state.clock - self.last_seen > self.limit
         if silent:
             self.overdue = True
+            # Lease IDs only increase, so this covers every lease that the mount had before its silence.
             self.last_late_lease = state.last_lease_id
         return silent
 
@@ -115,7 +119,8 @@ class MountSession(msgspec.Struct, array_like=True):
         self.last_seen = clock
         # Look the replies up before the cache is pruned, which may remove them.
         cached = self.replies.get(_cache_key(header))
-        # A lease conflict is cached only under the sequence number, even if the command has a request ID.
+        # The reply that another mount's lease has blocked the command is cached only under the sequence number, even
+        # if the command has a request ID (see `cache_conflict`).
         same_attempt = self.replies.get(-header.number)
         self.replies = {key: each for key, each in self.replies.items() if self._is_needed(key, each, header)}
         if same_attempt is not None and same_attempt.generation == header.generation:

@@ -7,6 +7,10 @@ A heartbeat normally lists only the replicas that have changed. A *full* one lis
 tell that a replica is missing. In this module, an *epoch* is that of a copyset's configuration, which starts at 1 and
 increases with every completed membership change. An *operation* is a change that a scheduler has started. A new copyset
 is *established* once all its initial members have reported their replicas.
+
+A *mark* is a version of the MDS's metadata. Each reply carries the current one, which the chunkserver stores on its
+disk and sends back. A mark that is newer than the metadata shows that etcd has lost changes. A chunkserver whose mark
+fits is a *witness*, and a new MDS leader needs some before it serves volumes (see `metadata_version`).
 """
 
 from __future__ import annotations
@@ -53,7 +57,13 @@ _ORDER_OF = {
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """An instruction about one copyset, sent to a chunkserver in a heartbeat reply."""
+    """An instruction about one copyset, sent to a chunkserver in a heartbeat reply.
+
+    Attributes:
+        target: The member to add, to remove or to make the leader.
+        old: For CHANGE_PEER, the member that `target` replaces.
+        members: For CREATE, the copyset's members.
+    """
 
     kind: OrderKind
     copyset: CopysetKey
@@ -86,13 +96,18 @@ def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
 
     A higher epoch normally wins. There are two exceptions, because a leader reports a membership as soon as it is in
     its log, before it is committed.
+
+    A change appends up to three memberships: one with the new members as learners, a joint one with the old and the new
+    voters, and the final one. Only the final one has the next epoch. Removing the learners that an interrupted change
+    has left also increases the epoch.
     """
-    # The change has reached its last configuration, but has not finished. A departing member may still be needed for an
+    # The final membership is in the log, but may not be committed. A departing member may still be needed for an
     # election, so it stays in the record, which keeps it from being retired.
     if report.change is ChangeState.RUNNING and report.epoch == record.epoch + 1 and not report.learners:
         return False
-    # The record goes back by one epoch if it shows a removal of learners whose log entry was then lost. A change of the
-    # voters needs no such rule, because any later leader completes it.
+    # The record shows a removal of learners, but that log entry was lost: the leader reports the previous epoch, with
+    # the same voters and with learners. The record must go back to it. A change of the voters needs no such rule,
+    # because any later leader completes a joint membership.
     undone = bool(report.learners) and report.epoch + 1 == record.epoch and set(report.voters) == set(record.members)
     return report.epoch > record.epoch or undone
 

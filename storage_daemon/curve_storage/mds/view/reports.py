@@ -6,6 +6,9 @@ A heartbeat normally lists only the replicas that have changed. A *full report* 
 is missing. A silent chunkserver is *unstable* after `unhealthy_after`, and *offline* after `offline_after`, when its
 replicas are rebuilt elsewhere. The *grace period* is the time that a new MDS leader gives the chunkservers to report. A
 replica is *halted* if it has received data from a newer version, and waits for its daemon to be upgraded.
+
+A copyset is *established* once all its initial members have reported their replicas. Before that, an absent replica has
+merely not been created yet. A *term* in a report is that of Raft. "This term" is the time since this MDS became leader.
 """
 
 from __future__ import annotations
@@ -41,7 +44,15 @@ class DiskState(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """One chunkserver's report about its replica of one copyset."""
+    """One chunkserver's report about its replica of one copyset.
+
+    Attributes:
+        epoch: The version of the membership, which increases with every completed change.
+        change: From the leader: the state of its latest membership change.
+        unreached: From the leader: the members that should not lead, because a client cannot reach them.
+        behind: From the leader: the voters that lack committed entries and are not catching up.
+        change_progress: From the leader: a number that increases while the membership change makes progress.
+    """
 
     leader: bool
     term: int
@@ -68,7 +79,8 @@ class ServerReport:
         failed_ms: When the disk last failed, even before a restart, in milliseconds since 1970. 0 means never.
         failure: The error message of that failure.
         now_ms: The wall time of the chunkserver's machine, or 0 if it was not reported.
-        kept_ms: The age counter on the disk; see `topology.disk_rollback`.
+        level: The highest feature level that the chunkserver supports.
+        kept_ms: A counter on the disk that only grows, and so reveals a rollback; see `topology.disk_rollback`.
         damaged_volumes: The volumes with bad blocks of which this disk has the only replica.
         read_bps: The bytes per second that clients have read since the previous heartbeat. The other rates are alike.
     """
@@ -119,7 +131,10 @@ class ServerState:
 
 @dataclass(slots=True)
 class LivenessTimeouts:
-    """The timeouts for judging chunkservers, in seconds. See `HeartbeatConfig` and `SchedulersConfig`."""
+    """The timeouts for judging chunkservers, in seconds. See `HeartbeatConfig` and `SchedulersConfig`.
+
+    `cooling` is how long a chunkserver must have been online before it is given leaders.
+    """
 
     unhealthy_after: float = 5.0
     offline_after: float = 600.0
@@ -186,7 +201,10 @@ class ClusterMonitor:
         self.excuse_silence(seconds, now)
 
     def excuse_silence(self, seconds: float, now: float) -> None:
-        """Do not count the last `seconds` as missed heartbeats of the chunkservers that have reported."""
+        """Do not count the last `seconds` as missed heartbeats of the chunkservers that have reported.
+
+        This is for an MDS that was overloaded. Unlike `extend_deadlines`, it does not prolong the grace period.
+        """
         for state in self.servers.values():
             state.last_seen = min(now, state.last_seen + seconds)
 

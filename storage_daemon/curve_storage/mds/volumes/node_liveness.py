@@ -1,7 +1,11 @@
 """Track when each node that holds volumes or mounts last contacted the MDS, and fence unresponsive nodes.
 
 Nothing is stored in etcd. Silence is measured from the moment at which this MDS started serving, because no node could
-reach it before then.
+reach it before then. A node makes contact by refreshing a mount, or a *session*, which is one client's open volume.
+
+A volume's *holder* is the node that may write to it. A *shared* volume is attached to several nodes, of which at most
+one is the holder. Every access token carries the volume's *epoch*. Fencing takes two steps: a new epoch is stored in
+etcd, and is then sent to the volume's copysets, which reject older tokens from then on. See `attachment`.
 """
 
 from __future__ import annotations
@@ -40,8 +44,9 @@ class NodeLiveness:
         self._last_seen: dict[str, float] = {}
 
     def start(self) -> None:
-        """Count the silence of every node from now. Calling `holdings` starts the timers."""
+        """Count the silence of every node from now."""
         self._last_seen.clear()
+        # This enters every node that holds something into `_last_seen`, with the current time.
         self.holdings()
 
     def extend_deadlines(self, seconds: float) -> None:
@@ -56,8 +61,8 @@ class NodeLiveness:
     def record_session_contact(self, entry: EntryRecord, session: SessionRecord, shared_node: str = "") -> None:
         """Count a session refresh as a sign that the volume's node is alive.
 
-        A reader of a volume that is attached for writing does not count, because it may run on any machine. The
-        client of a shared volume names its node.
+        A reader of a volume that is attached for writing does not count, because it may run on any machine. The holder
+        does not tell where the client of a shared volume runs, so that client names its node in `shared_node`.
         """
         if shared_node in entry.shared:
             self.record_contact(shared_node)
@@ -76,7 +81,7 @@ class NodeLiveness:
                 for node in entry.nodes:
                     result.setdefault(node, NodeHoldings()).volumes.append(entry)
         for mount in self._context.tables.mounts.values():
-            # A mount that a restore has found belongs to no node until it contacts the MDS.
+            # A restore of the metadata finds mounts that the backup lacked. Their node is unknown until they report.
             if mount.node:
                 result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)
         self._last_seen = {node: self._last_seen.get(node, now) for node in result}
@@ -115,12 +120,16 @@ class NodeLiveness:
                 if entry.shared:
                     entry = sharing.with_fenced_node(entry, node, context.next_epoch(entry.epoch))
                     await self._attachments.commit_sharing(entry, "volume_fenced", node)
-                # Generation 0 means that nobody has written in this epoch, so no new epoch is needed.
+                # The generation counts the opens for writing in this epoch. If it is 0, as in a repeated call, there is
+                # no writer to lock out.
                 elif entry.generation:
+                    # Make it look like a fresh attachment: no machine has written (`hosts`), and it began with the new
+                    # epoch (`attach_epoch` 0). The lost device knows only an older epoch, and cannot reopen the volume.
                     entry = msgspec.structs.replace(
                         entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0
                     )
                     await self._sessions.commit_epoch(entry)
                     context.on_event("volume_fenced", {"volume": volume_id, "node": node, "epoch": entry.epoch})
+                # Tell the copysets even without a new epoch, because an earlier call may have failed at this step.
                 if not is_local_pool(entry.pool):
                     await self._attachments.fence(entry, max(0.1, deadline - context.clock.monotonic()))

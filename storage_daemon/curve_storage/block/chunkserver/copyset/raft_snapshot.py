@@ -119,7 +119,8 @@ class CopysetSource:
         missing_chunks = set(self._meta.missing_chunks)
         # Keep the list of incomplete chunks, so that the receiver also tries to repair the blocks that are still bad.
         # Which blocks this replica lacks, and since when, does not apply there and is cleared. `meta` lists the chunks
-        # that are missing here as ordinary ones, because they are sent from peers' copies.
+        # that are missing here as ordinary ones, because they are sent from peers' copies. `since` and `owners`
+        # describe only missing chunks: the log index after which each has not changed, and its volume.
         incomplete_chunks = [(chunk_id, 0, b"") for chunk_id, _, _ in self._meta.incomplete_chunks]
         chunks = sorted({*self._meta.chunks, *missing_chunks})
         meta = replace(
@@ -134,6 +135,7 @@ class CopysetSource:
             # Of a changed chunk that the receiver has intact, the changed blocks are enough, if they are known.
             if self._recent is not None and self._recent.covers(self._receiver.index):
                 self._partial_chunks = frozenset(chunks) - unchanged - self._receiver.lacking
+            # The receiver stores this record of when each chunk changed, to send incremental snapshots itself later.
             changes = self._changes.encode(meta.group, meta.index, meta.term)
             encoded = SnapshotDelta(frozenset(unchanged), self._partial_chunks, changes).encode()
             for offset in range(0, len(encoded), MiB):
@@ -285,6 +287,8 @@ class CopysetSource:
                 yield first, count
 
     def close(self) -> None:
+        # Undo the count of `on_snapshot_started`. The copyset stops recording changed blocks after some checkpoints
+        # without a transfer.
         if not self._closed and self._recent is not None:
             self._recent.active_snapshots -= 1
             self._recent.idle_checkpoints = 0
@@ -298,6 +302,7 @@ class CopysetSink:
         self._copyset = copyset
         self._pool = copyset.context.pool
         self._path = copyset.path.with_name(copyset.path.name + INCOMING)
+        # Remove the directory of an earlier, unfinished transfer. Its chunk files return to the pool.
         self._pool.released.discard(self._path)
         self._path.mkdir(parents=True)
         # The files that precede the chunks. They are collected in memory, and used or written by `commit`.
@@ -568,7 +573,8 @@ class CopysetSink:
         """Return whether a received chunk may replace its old local file before the whole snapshot is committed.
 
         It may not if the chunk has local deferred writes, which are older than the received data and would overwrite
-        it, or if the old file has payloads of log entries.
+        it. Nor may it if the old file is *held*: a large write can be stored in its chunk file instead of in the log,
+        and the file then has this replica's only copy of that entry's data. Without an old file, nothing is freed.
         """
         chunks = self._copyset.chunks
         return not (chunk_id in self._copyset.deferred or chunk_id in chunks.held or chunks.lacks_file(chunk_id))
@@ -647,6 +653,7 @@ class CopysetSink:
                 await copyset.save_chunks()
                 # Block access to the files until the new state is loaded.
                 copyset.chunks.remove()
+                # `complete` puts the `ready` directory in place of the replica's, and returns the replaced one, if any.
                 old = await retry_until_space(copyset.path, lambda: loop.run_in_executor(io, complete, copyset.path))
                 copyset.load()
                 if old is not None:

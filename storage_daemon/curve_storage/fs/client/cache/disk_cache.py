@@ -15,6 +15,9 @@ A *stamp* (`ContentStamp`) identifies one version of a file's content, and a cac
 stamp. Version numbers grow by one with each change, so a write can update a cached file in place if that has the
 directly preceding version. A file of an earlier mount is *foreign* until it is adopted, which verifies that a power
 loss has not left it inconsistent. A *warm-up* is a user's explicit request to cache files (see `warmer`).
+
+*Staged writes* wait on the same disk for their upload, but are not part of the cache. A mount with a *write lease* on a
+file assigns its version numbers locally, and records the changes in a *journal* that the metaserver applies later.
 """
 
 from __future__ import annotations
@@ -206,7 +209,10 @@ class DiskCache:
         return missing_bytes <= 0
 
     def _submit_if_idle(self, ino: int, size: int, work: Callable[[], object]) -> None:
-        """Queue a change of `size` bytes for the cache's thread, or skip it if too much is waiting already."""
+        """Queue a change of `size` bytes for the cache's thread, or skip it if too much is waiting already.
+
+        Skipping is safe even for a write: the cached file keeps its old stamp, so it is not used for the new version.
+        """
 
         def done(_: object) -> None:
             self._pending_bytes -= size
@@ -369,7 +375,8 @@ class DiskCache:
         file = self._find_or_adopt(ino, known)
         # A version number that was assigned under a write lease is assigned again, to other content, if that lease's
         # journal is lost. The numbers cannot be compared then, so ignore a file from another lease unless it has
-        # exactly the content to which this write was applied.
+        # exactly the content to which this write was applied. A `version_lease` of 0 means that the metaserver has
+        # assigned the number, which is then final.
         if file is not None and file.stamp != known and file.stamp.version_lease not in (0, stamp.version_lease):
             file = None
         # A concurrent read may already have cached this version or a later one.

@@ -9,6 +9,10 @@ A *query* only reads, and a *command* changes the metadata through Raft. Either 
 a mount has exclusive or shared use of some inodes. The reply then has `leased` set and nothing has changed, so the
 client asks the holder to release the lease, and sends the request again.
 
+A mount with an exclusive lease changes the inodes locally, and appends the changes to a *journal* that it sends later
+(*write-behind*). An *invalidation* tells a mount that an inode which its kernel has cached was changed by another. The
+*grant* is what the MDS has given this client: the list of partitions, the object stores and an access token.
+
 Leases expire on the *partition's clock*, which advances only when the partition applies a command.
 """
 
@@ -228,6 +232,7 @@ class RemoteMetadataClient(MetadataClient):
         return self._grant.filesystem.id
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        # A FUSE handler starts without an asyncio task, and gets one only when it has to wait (see `aio.eager`).
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
@@ -280,8 +285,9 @@ class RemoteMetadataClient(MetadataClient):
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             nonlocal attempts, current_number
-            # A command that waits for disk space takes a new number. Otherwise the metaserver would have to cache the
-            # replies to all later commands.
+            # The metaserver caches all replies from `low`, the lowest unfinished number, on. A command that was refused
+            # for lack of disk space may wait for long, so it takes a new number instead of holding `low` back. The
+            # allocator still knows it by its first number, which is the one to end below.
             if failed is not None:
                 attempts = attempts or RetryNumbering(sequence, number)
                 current_number = attempts.next_after(failed)
@@ -331,7 +337,7 @@ class RemoteMetadataClient(MetadataClient):
                     ticked = self.clock.monotonic()
                     # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
                     # clock, and the lease of a failed mount would never expire. An administrator has no session to
-                    # renew.
+                    # renew, and sends a change of the quota without new limits instead.
                     if self.session:
                         await self.execute(ino, RenewSession())
                     else:

@@ -8,6 +8,9 @@ A *chunk* is 64 MiB of a file, and a *slice* is one written range in it. Where s
 sequence number wins. The worker reads the slices long before it commits, so the request carries two counters from that
 time: the file's `truncations` and the chunk's *layout*. If either has changed, the request is refused: it could bring
 truncated data back, or name sequence numbers that now belong to other slices.
+
+A write that may leave a chunk in need of compaction adds it to the list of *changed chunks*, with the file's version.
+The maintenance worker reads that list, and removes the chunks that it has dealt with.
 """
 
 from __future__ import annotations
@@ -37,7 +40,9 @@ def compact(partition: Partition, request: Compact) -> Reply:
     Fails with ESTALE if the file was truncated or deleted or the chunk was compacted in the meantime, with EBUSY if the
     file is leased, and with EINVAL if the request is invalid.
     """
-    # `Partition.inode` would clear an expired lease, and the whole journal of its holder would then be rejected.
+    # A mount with a *lease* on the file changes it locally, and sends a journal of the changes later. That is accepted
+    # even after the lease has expired, as long as the inode still names the lease. `Partition.inode` would clear that
+    # name, but `peek` does not.
     inode = partition.peek(request.ino) or fail(errno.ESTALE)
     if inode.lease in partition.state.leases:
         fail(errno.EBUSY)
@@ -51,7 +56,8 @@ def compact(partition: Partition, request: Compact) -> Reply:
         # A newer write may have removed the slice already, because it covers it completely.
         if (found := partition.get(key)) is not None:
             slices.remove_slice(partition, inode, key, slices.decode_slice(found))
-    # The new slices take the highest of the freed sequence numbers, in the same order.
+    # The new slices take the highest of the freed sequence numbers, in the same order: if two slices replace 5, 6 and
+    # 7, they become 6 and 7. The worker has chosen them so that this hides no slice that stays.
     for seq, file_slice in zip(reversed(request.removed), reversed(request.added), strict=False):
         slices.store_slice(partition, inode, seq, file_slice)
     # The inode counts the compactions of all its chunks. Storing that number for this chunk alone lets compactions of
