@@ -62,7 +62,9 @@ class Barrier:
     async def join(self, key: Hashable, size: int, name: str, volume: str, take: Take) -> None:
         """Wait until all `size` snapshots of the set `key` are requested, and `take` has taken them at one instant.
 
-        After a timeout, the set goes ahead without its missing members.
+        After a timeout, the set goes ahead without its missing members. `take` runs only once for a set, so returning
+        does not prove that the snapshot exists: it may have joined too late, or `take` may have failed to take it. The
+        caller must then take it alone.
 
         Raises:
             Aborted: Other members are still missing. The caller must repeat the request, or call `leave`.

@@ -12,6 +12,9 @@ on a claim, from which `_judge` derives a verdict. The worst verdict of any find
     slow       The claim is slow, provided that its measured latency confirms this. Otherwise it is degraded.
     degraded   The claim works, but something on which it depends is impaired.
     none       The finding is left out.
+
+The *layers* divide the claim's mean latency into the seconds spent in each place, such as its I/O limit or the disks,
+so their sum is that latency. A whole file system is listed among the volumes too, with the path `NAME/`.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ def explain(
     rates = rates or measure(before or state, state)
     layers = divide_latency(state, before or state, volume, rates)
     found = [*derive_findings(state, before), *find_slowdowns(state, volume, rates, layers)]
+    # Keep the findings that affect this claim, and combine those with the same code and subject.
     causes = merge(
         replace(each, claims=[volume.name])
         for each in found
@@ -114,7 +118,8 @@ def _judge(codes: set[str], latency: float) -> dict[str, str]:
         "stuck": "stuck",
         "symptom": "stuck",
         "may_block": "stuck" if has_symptom else "degraded",
-        # A quorum often hides one slow disk completely.
+        # A quorum often hides one slow disk completely, so the latency must confirm the finding. "throttled" needs no
+        # confirmation, because it is itself derived from the time for which this claim's requests wait.
         "slow": "slow" if latency >= NOTICEABLE_SECONDS or "throttled" in codes else "degraded",
         "degraded": "degraded",
     }

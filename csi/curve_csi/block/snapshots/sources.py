@@ -44,6 +44,7 @@ class VolumeSources:
         self._backend = backend
         self._local = LocalSnapshots(backend)
         self._backups = BlockBackups(backend)
+        # The background jobs that each follow one copy of the snapshotclone service, by the path of its new volume.
         self._copies = Jobs()
 
     def is_copying(self, path: str) -> bool:
@@ -53,8 +54,10 @@ class VolumeSources:
     async def find_local_copy(self, path: str) -> mds.Volume | None:
         """Return the local volume that a restore or copy is still filling and will then rename to `path`, or None.
 
-        Any replica of the controller may have started that copy. The MDS is asked first, so that clones need the
-        snapshotclone service only while there is such a volume.
+        A repeated CreateVolume must continue on the node of that volume, and any replica of the controller may have
+        started the copy. Until it is complete, the volume is in STAGING_DIRECTORY under the ID of its task, and only
+        the task knows the final path. The MDS is asked first, so that clones need the snapshotclone service only while
+        there is such a volume.
         """
         request = mds.ListDirectoryRequest(path=STAGING_DIRECTORY)
         staged: list[mds.Volume] = []

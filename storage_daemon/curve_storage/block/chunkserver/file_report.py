@@ -1,4 +1,10 @@
-"""Decode a chunk file or a layer file for `curve chunk show`. Nothing is modified, and no daemon is needed."""
+"""Decode a chunk file or a layer file for `curve chunk show`. Nothing is modified, and no daemon is needed.
+
+A snapshot freezes the files of a chunk, and later writes go to a *layer* file on top of them. A chunk's files form its
+*stack*. The header of a layer has an ID of its own in place of the chunk's, so only the copyset's *checkpoint*, the
+file with its last saved state, tells to which stack it belongs. Every write carries its volume's *sequence number*,
+which each snapshot raises.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +29,7 @@ class FileReport:
         kind: "chunk" or "layer".
         chunk: The chunk that the file belongs to, or None for a layer that the checkpoint does not list.
         sn: The highest snapshot sequence number with which the file was written.
+        written: The blocks that the header lists as written. It may lack those written since the last checkpoint.
         birth: The sequence number at which the file was created, if its volume has had snapshots or is a clone.
         owned: The blocks whose contents the file determines in that case. The others come from older layers or from the
             source of the clone.

@@ -63,7 +63,8 @@ class MembershipChange:
     def on_elected(self) -> None:
         """As a new leader, resume an inherited membership change if it is in joint consensus or removes this member.
 
-        Other unfinished changes are dropped.
+        A member whose removal is in its log but not committed can still be elected, because it may be the only one
+        that can win (§4.2.2). Other unfinished changes are dropped.
         """
         current = self.log.membership
         unfinished = bool(current.outgoing) or self.replication.out.member_id not in current.voters
@@ -110,7 +111,8 @@ class MembershipChange:
     def next_step(self) -> Membership | None:
         """Return the next configuration to append to the log, or None if the change must wait or has finished."""
         log = self.log
-        # Take one step at a time, and only after this leader has committed an entry of its own term.
+        # Take one step at a time, and only after this leader has committed an entry of its own term. Until then, a
+        # member with an uncommitted membership of an earlier leader could still be elected and replace this one's.
         if log.config_index > log.commit or log.commit < self.replication.term_start:
             return None
         current = log.membership
@@ -126,7 +128,8 @@ class MembershipChange:
             return None
         target = self._target
         if set(current.voters) == set(target):
-            # The voters are as requested, so at most the learners of an earlier change remain to be removed.
+            # The voters are as requested, so at most the learners of an earlier change remain to be removed. Unlike
+            # an abandonment, that completes a change, so it increments the epoch.
             if current.learners:
                 return Membership(voters=current.voters, epoch=current.epoch + 1)
             self.state = DONE
@@ -169,6 +172,7 @@ class MembershipChange:
         """Return why the leader should stop waiting for this learner, or an empty string to keep waiting."""
         now = self.clock.now
         timeout = self.config.change_timeout
+        # `active` is when the learner last answered, and `advanced` is when it last stored something.
         # A learner that has the whole log is not stuck, although it stores nothing while it waits for the others.
         if progress.match > progress.observed_match or progress.match == self.log.last:
             progress.observed_match = progress.match

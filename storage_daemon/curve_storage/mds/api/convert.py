@@ -410,8 +410,10 @@ def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
 async def nodes(context: MdsContext, holdings: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:
     """Build the ListNodes reply: each node with the volumes attached to it and its file system mounts.
 
-    A volume that its node has opened is listed only if the node has not contacted the MDS for at least `silent`
-    seconds. Other calls are served in between.
+    The CSI controller uses the reply to find failed nodes, and pods whose volumes no longer work. A volume that its
+    node has opened is of no interest while that node is alive, so it is listed only if the node has not contacted the
+    MDS for at least `silent` seconds. An *unclaimed* mount was found by a restore of the metadata, and its node is
+    unknown until it contacts the MDS. Other calls are served in between.
     """
     reply = pb.ListNodesReply(cluster_id=context.tables.cluster.cluster_id if context.tables.cluster else "")
     # Nothing may be awaited between collecting `holdings` and this. A mount that its node claimed in between would be

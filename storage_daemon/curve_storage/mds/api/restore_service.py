@@ -1,11 +1,16 @@
 """The gRPC service for instant restores. It translates requests to `mds.volumes.instant_restores`.
 
-Such a volume is usable while the snapshotclone service copies its data from a backup. That service calls `Begin`,
-`Open` and `Report`. A client that reads a block which has not arrived yet calls `Fetch`, which the MDS authorizes and
-forwards to the service.
+Such a volume is usable while the snapshotclone service copies its data from a backup. That service calls `Begin`
+to create the volume, `Open` for the location of a segment and a token to fill it, and `Report` to record its progress
+and finally the end of the restore. A client that reads a block which has not arrived yet calls `Fetch`, which the MDS
+authorizes and forwards to the service.
 
 This is unrelated to a restore of the metadata. The volume's `pending_restore` names the task that fills it, and has a
 bitmap of the segments in which the backup has data.
+
+`term` holds the services of this MDS while it is the leader. The calls about an existing volume get it from
+`_term_for_client`, which raises a retryable error if etcd has lost its data. NotFound would make their callers conclude
+that the volume was deleted.
 """
 
 from __future__ import annotations
@@ -69,6 +74,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 properties=volume_properties.parse(volume.properties),
             )
             entry = await term.run(creation)
+        # Copy the volume's records to the chunkservers before replying, so that it survives a loss of etcd. A repeated
+        # request does this too, because the first one may have failed here.
         await record_facts(term, [entry.id], context)
         return mds_pb2.VolumeReply(volume=convert.volume(term, entry))
 
@@ -97,6 +104,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         term = await self._term_for_client(context)
         entry = term.namespace.find_volume("", request.volume_id)
         index = chunk_ids.index_of(request.chunk)
+        # A node may fetch only for a volume that is attached to it, and a storage daemon only for an object server's.
         check_node(entry, calling_node())
         check_server(entry)
         # There is nothing to fetch if the restore has finished, or if the backup has no data in this segment.
@@ -107,7 +115,8 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
                 f"cannot fetch {request.length} bytes at offset {request.offset} of a chunk from the backup: "
                 "the range is empty, too long or extends beyond the chunk"
             )
-        # The service needs the chunk's position in the volume instead of its ID.
+        # The service needs the chunk's position in the volume instead of its ID. The ID encodes both the `index` of the
+        # chunk's segment and, in its lowest digits, the position within that segment.
         request.chunk = index * CHUNKS_PER_SEGMENT + request.chunk % CHUNKS_PER_SEGMENT
         request.task = entry.pending_restore.task
         try:

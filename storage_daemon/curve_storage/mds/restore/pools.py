@@ -2,6 +2,10 @@
 
 `tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began. A
 copyset that is missing from the records would never be asked for its inventory, so its data would be overlooked.
+
+A pool's *place* is its kind and name, with which its chunkservers register. It is *complete* once all the copysets that
+it was to have are recorded. A recovered copyset is marked as *established*, which means that a missing replica counts
+as lost instead of being created empty. A copyset's key is (pool ID, copyset ID).
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ def silent_chunkservers(
     pool. A pool that is newer may have a single replica, on any chunkserver.
     """
     known = tables.chunkservers
+    # The report of a failed disk may list no replicas although the disk has some, so it proves nothing.
     heard = {
         number
         for number, state in monitor.servers.items()
@@ -77,7 +82,8 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
     for pool_id, pool in sorted(pools.items()):
         copysets = by_pool.get(pool_id, [])
         if newest[pool.name] != pool_id:
-            # An older pool of that name is kept under another one. The name of a local pool must still end in its node.
+            # The older pool was deleted after the backup. It is only renamed here, and the administrator deletes it
+            # after accepting the restore. The name of a local pool must still end in its node.
             name = f"deleted-{pool_id}"
             _, node = split_pool_name(pool.name)
             pool = replace(pool, name=local_pool_name(name, node) if node else name)
@@ -93,13 +99,15 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
 
 def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: int) -> PoolRecord:
     """Rebuild a pool's record from the shape of its copysets and the registration of one `member`."""
+    # `member` has sent heartbeats, so it is registered, and its registration has the pool's name and kind.
     registration = tables.chunkservers[member]
     known = tables.chunkservers
     [(replicas, _)] = Counter(len(each.members) for each in copysets).most_common(1)
     # A member that is not registered counts as a zone of its own.
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     # A single copyset can be in the middle of a change, hence the most common number of members and the highest number
-    # of zones. The caller fills in the number of copysets.
+    # of zones. The caller fills in the number of copysets. The reports do not show how the pool was configured, so it
+    # gets the default of growing with its disks.
     return PoolRecord(
         id=pool_id, name=registration.pool, replicas=replicas,
         copysets=0, scatter_width=0, zones=min(zones, replicas), kind=registration.kind, grows=True,

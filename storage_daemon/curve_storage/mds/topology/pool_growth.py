@@ -7,7 +7,9 @@ Each transaction stores some copysets together with the pool's new count. A pool
 is missing follows from the records alone, so another MDS simply continues.
 
 A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold. A *place*
-identifies a pool by its kind and name.
+identifies a pool by its kind and name. A pool *grows* unless it was created with a fixed number of copysets, and is
+*open* if new data may be placed in it. A disk is *warmed up* once it has listed its replicas and has been online for a
+while. The `server` of a disk is its machine.
 """
 
 from __future__ import annotations
@@ -78,6 +80,8 @@ class PoolGrowth:
         tables = context.tables
         now = context.clock.monotonic()
         self._first_election_due = {key: due for key, due in self._first_election_due.items() if due > now}
+        # During a restore of the metadata, the records may still lack copysets that exist. Growth has no switch of its
+        # own, and is turned off together with the balancing of copysets.
         if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
             return 0
         disks: dict[Place, list[int]] = {}
@@ -149,6 +153,7 @@ class PoolGrowth:
                     break
                 records = []
                 for each in batch:
+                    # `holders` has the copysets that disks report, which may include some that have no record.
                     while (pool.id, number) in tables.copysets or (pool.id, number) in context.monitor.holders:
                         number += 1
                     records.append(CopysetRecord(pool=pool.id, id=number, members=each))

@@ -1,4 +1,8 @@
-"""Serve the requests of `curve fs warmup` in a data process. `protocol.warmup` describes them."""
+"""Serve the requests of `curve fs warmup` in a data process. `protocol.warmup` describes them.
+
+A request covers one range of a file. The action "fetch" copies that range into the cache on the node's disk, and
+"check" only counts how much of it is there.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ class CacheWarmer:
             CurveError: The file cannot be read.
         """
         action, start = decode_request(name)
+        # To save time, a request starts without an asyncio task. This one is slow anyway, so give it a task now.
         await eager.ensure_task()
         async with self._slots:
             # A new reader does not read ahead, so it cannot displace what was read ahead for applications.
@@ -63,6 +68,7 @@ class CacheWarmer:
         # Reading verifies the checksums, so data that a power loss has damaged is fetched again.
         if await self._cache.read(inode, start, end) is None:
             data = await content.read(start, end - start)
-            # If the version changed during the read, the data may be a mixture of both versions.
+            # If the version changed during the read, the data may be a mixture of both versions. With None,
+            # `update_inode` only returns the newest inode that the reader has seen.
             if content.update_inode(None).version == inode.version:
                 await self._cache.fill_and_wait(inode, start, data)

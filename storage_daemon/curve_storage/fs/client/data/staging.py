@@ -8,7 +8,8 @@ accepted. The files are never synced, and are not read after a reboot; close and
 A record whose offset is `_COMMITTED_MARKER` tells the next data process the file offset (u64) below which all earlier
 writes have been committed.
 
-In an encrypted file system, the data of a write is what `FileCipher.seal` returns. Its record has that length.
+In an encrypted file system, the data of a write is what `FileCipher.seal` returns: a salt, followed by *units* of a
+fixed size that each have an authentication tag and can be decrypted alone. The record has that length.
 
 An *offset* is a place in the application's file, and a *position* is one in the staging file. A *piece* is the
 PIECE_SIZE bytes that one checksum of an uploaded object covers. The commit marker is needed because a large staging
@@ -266,7 +267,8 @@ class StagingFile:
         """Return the request ID for the command that commits these byte ranges of the staged writes.
 
         The mount's next data process computes the same ID after a crash, so the commit is applied only once. The ID is
-        far above those of the kernel's FUSE requests.
+        therefore a digest of values that it can read back from the file, and that change with any further write. It is
+        far above the IDs of the kernel's FUSE requests.
         """
         facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         # The ID consists of bit 62 and 62 bits of the digest.
@@ -293,6 +295,7 @@ class EncryptedStagingFile(StagingFile):
         super().__init__(directory, ino, number)
 
     def _purpose(self, offset: int, length: int) -> bytes:
+        """Return the text to which a write's encryption is bound, so that it decrypts only for this inode and range."""
         return b"curve staged write %d %d %d" % (self._ino, offset, length)
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
@@ -311,6 +314,7 @@ class EncryptedStagingFile(StagingFile):
 
     def _decrypt(self, record: _Record, start: int, output: memoryview) -> None:
         """Fill a buffer with the data of a write, from an offset within that write."""
+        # `first` and `last` are offsets in the plaintext, widened to whole units.
         first, last = enclosing_units(start, start + len(output), record.length)
         size = encrypted_size(last - first)
         # The salt is at the start of the record's data, so one system call reads it too if the first unit is needed.

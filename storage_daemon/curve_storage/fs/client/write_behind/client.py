@@ -186,8 +186,9 @@ class WriteBehindClient(MetadataClient):
         context = self._context_of(ino)
         numbers = [number for partition, number in self._unrecovered or [] if partition == context.partition]
         leases = [self._create_lease(context, number) for number in numbers]
-        # Send the journals concurrently, as their process did. While one waited for a failed reader, another mount
-        # could otherwise access the inodes of the next, which would then be rejected.
+        # Send the journals concurrently, as their process did. A journal may have to wait until the read lease of a
+        # failed mount expires, and the metaserver protects its inodes meanwhile. Those of a journal that has not been
+        # sent yet are unprotected, and it would be rejected if another mount accessed them.
         for entries in await gather_or_cancel([lease.recover() for lease in leases]):
             self._inherited_replies.update({each.request_id: each.reply for each in entries if each.request_id})
         await self.remote.execute(ino, ReleaseLeases())
@@ -466,7 +467,8 @@ class WriteBehindClient(MetadataClient):
             reply = await self.remote.try_execute(ino, AcquireLease(ino, context.ino_pool.is_low, ahead))
             if reply.leased is None:
                 return self._on_acquire_reply(context, reply, directory, now)
-        # Wait without the lock, because the holder of a read lease may be down and other PVCs need the lock too.
+        # `reply.leased` names a lease that blocks the request. Wait for its end without the lock, because the holder of
+        # a read lease may be down and other PVCs need the lock too.
         await self.remote.wait_for_lease(ino, reply.leased)
         return True
 
@@ -517,7 +519,8 @@ class WriteBehindClient(MetadataClient):
         """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""
         while (lease := await self._valid_lease_of(ino)) is not None:
             if lease.inodes.by_ino[ino].directory == ino:
-                # The inode is a directory. Leasing it again at once would not help.
+                # Only a directory has itself as its `directory`. It is needed by commands that cannot be journaled, so
+                # leasing it again at once would not help.
                 self._policy.on_ineffective(ino, self.clock.monotonic())
             # The release is itself a journal entry, so it takes effect after the inode's earlier changes.
             if not lease.has_capacity or lease.execute(ino, ReleaseInode(ino), 0) is None:

@@ -6,7 +6,11 @@ metaserver's disk is nearly full. `trash_shares` decides whose trash gives way t
 Old versions of a file go first, so that a program that keeps saving by rename does not push everything else out.
 
 An *entry* stands for one removed name or one deleted quota directory. To *purge* it is to delete it permanently, after
-which garbage collection removes the data. A *tenant* is usually a namespace.
+which garbage collection removes the data. A *tenant* is usually a namespace. An *old version* is a trashed file
+for which a later file of the same name is in the trash too.
+
+`Inode.trash_links` counts the entries that refer to an inode, which is kept while it has a name or an entry. For each
+directory, the newest entry that was purged from it is remembered under `keys.PURGED`.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ _ENTRIES_PER_STEP: Final = 256
 
 
 def list_page(partition: Partition, query: ListTrash) -> TrashReply:
-    """Return one page of the trash, oldest first."""
+    """Return one page of the trash, oldest first, or with `query.purged` of the remembered purged entries."""
     if query.purged:
         return TrashReply(entries=trash_entries.oldest(partition, keys.PURGED, MAX_PAGE_ITEMS, query.after))
     entries = [
@@ -44,6 +48,7 @@ def list_page(partition: Partition, query: ListTrash) -> TrashReply:
 def restore(partition: Partition, request: RestoreTrash) -> Reply:
     """Give the inode of a trash entry a name again, and charge it to the quotas."""
     entry = trash_entries.find(partition, request.id) or fail(errno.ESTALE)
+    # Only a quota directory may be in another partition than its parent, which must be the root.
     if not (entry.is_quota_dir and request.parent == ROOT_INO):
         directories.check_same_partition(entry.ino, request.parent)
     inode = partition.inode(entry.ino)
@@ -76,11 +81,13 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
             partition.put(key, encode(entry))
         if entry.is_quota_dir:
             quotas.destroy(partition, entry.ino)
-        # The inode may have another name and be leased, which `peek` does not disturb.
+        # The inode may have another name, under which a mount has leased it. Unlike `inode`, `peek` does not fail then.
+        # It reads the stored inode, so prefer the one that an earlier entry of this batch has changed.
         elif (inode := partition.inodes.get(entry.ino) or partition.peek(entry.ino)) is not None:
             inode.trash_links -= 1
             partition.mark_changed(inode)
             if not (inode.links or inode.trash_links):
+                # Queue the inode for garbage collection, which removes it after its own retention period.
                 gc.retain(partition, inode)
     return Reply()
 
@@ -125,7 +132,8 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
             return _take(_least_needed(partition, ino), excess_bytes, excess_entries), True
         # A directory may not grow while it has too many bytes in deleted files, including those in the trash. Unlike
         # the test above, that limit counts extended attributes, which could otherwise block the directory until they
-        # expire. Files that are already purged (`unlinked`) are exempt, so that they do not cause more purging.
+        # expire. The bytes that only await garbage collection (`unlinked`) are left out, because they are freed without
+        # any further purging.
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return _least_needed(partition, ino), True
     # While a deleted quota directory is still being removed, wait, because that may end the shortage.
