@@ -1,6 +1,8 @@
 """Build the mkfs command line, and determine which parts of a device it writes.
 
-The latter serves to recognize an interrupted mkfs: a device may be formatted again if it has data only in those parts.
+The latter serves to recognize an interrupted mkfs. The driver writes a *marker* to the device before mkfs, and removes
+it afterwards. A device that still has it may be formatted again if all its other data lies in those parts (see
+`blank_check`).
 """
 
 from __future__ import annotations

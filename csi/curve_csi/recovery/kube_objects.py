@@ -80,7 +80,8 @@ class KubeObjects:
     async def pods_on(self, node: str, cluster: str, *, only_used: bool = False) -> list[Pod]:
         """Return the pods on a node that use Curve volumes.
 
-        `cluster` is the ID of the storage cluster. With `only_used`, PVCs that no container mounts do not count.
+        `cluster` is the ID of the storage cluster. With `only_used`, PVCs that no container uses do not count.
+        Kubernetes attaches their volumes but never mounts them, so they cannot have a dead mount.
         """
         by_namespace: dict[str, list[kubernetes.Pod]] = {}
         # The list is strict, because a volume that no pod seems to use is taken away from the node.
@@ -103,7 +104,8 @@ class KubeObjects:
     async def _volumes_of_claims(self, namespace: str, names: Collection[str]) -> dict[str, PersistentVolume]:
         """Return the PersistentVolumes of the named PVCs, by the PVC's name. Missing and unbound PVCs are left out.
 
-        A tenant chooses these names and the `volumeName` of its PVCs, and Kubernetes validates neither.
+        A tenant chooses these names and the `volumeName` of its PVCs, and Kubernetes validates neither. There may
+        therefore be very many, and a PVC may name somebody else's volume.
         """
         claims: list[PersistentVolumeClaim | None]
         if len(names) > _MAX_SINGLE_CLAIMS:
@@ -214,7 +216,10 @@ class KubeObjects:
             await self._set_taint(stored, {"key": self._taint_key, "value": lease, "effect": "NoSchedule"})
 
     async def lift_taints(self) -> None:
-        """Remove the driver's taint from fenced nodes whose kubelet is back, or that Kubernetes has tainted too."""
+        """Remove the driver's taint from fenced nodes whose kubelet is back, or that Kubernetes has tainted too.
+
+        The taint is needed only until Kubernetes notices the failure. Its own taint keeps pods away from then on.
+        """
         has_label = selectors.match_expression(self._taint_key, "Exists")
         marked = [each async for each in self._kube.list_manifests(Node, labels=has_label)]
         if not marked:

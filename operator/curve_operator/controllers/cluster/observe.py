@@ -1,4 +1,9 @@
-"""Read the state that a cluster's plan needs from Kubernetes, the MDS and etcd."""
+"""Read the state that a cluster's plan needs from Kubernetes, the MDS and etcd.
+
+This is the first half of each reconcile of a CurveCluster, and changes nothing. What only a rare situation needs, such
+as a deletion or a replacement of the credentials, is read only in that situation. A *strict* list fails if an object
+cannot be decoded, so that the plan never acts on default values.
+"""
 
 from __future__ import annotations
 
@@ -54,17 +59,20 @@ async def observe(
         list_nodes(kube),
     )
     objects = OwnedObjects(manifests)
-    # What a compromised node says about itself does not count.
+    # The spec lists the nodes that are compromised. They count as not ready, whatever their kubelets report.
     compromised = settings.credentials.compromised_nodes
     nodes = [replace(node, ready=False, ready_since=None) if node.name in compromised else node for node in nodes]
     mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
     service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
+    # During a deletion, the MDS is also asked for the names of some volumes, to show what blocks it.
     view, mds_errors, service_errors = await asyncio.gather(
         _observe_mds(mds, settings, objects, want_names=resource.is_deleting),
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
         readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port),
     )
-    # PVCs are listed only if the spec asks for some, or if a StatefulSet from an earlier spec still has one.
+    # Daemons may keep their data on PVCs. The plan needs those to tell whether a former etcd member still has data, and
+    # to delete them with the cluster. They are listed only if the spec asks for some, or if a StatefulSet from an
+    # earlier spec still has one.
     claims: tuple[str, ...] = ()
     claim_sets = settings.storage.claim_sets or (settings.metaserver and settings.metaserver.claim_sets)
     has_claims = any(item.spec.volume_claim_templates for item in objects.of_kind(StatefulSet))
@@ -87,12 +95,14 @@ async def observe(
         cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
         observed = replace(observed, backups=await fetch_backup_view(cluster))
     # A stranded pod cannot terminate because its node has failed. It may be removed by force only when it has left the
-    # service's election, so find out who is still in that.
+    # service's election, so find out who is still in that. Any ready MDS is worth asking, even if reading its status
+    # has failed. NO_MDS means that there is none to ask.
     if view is not NO_MDS and observed.stranded_pods("snapshotclone"):
         with suppress(CurveError):
             cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
             observed = replace(observed, service_members=await fetch_service_members(cluster))
     observed = replace(observed, credentials=await _observe_credentials(kube, settings, observed))
+    # Finally, add the CurveFilesystems and PersistentVolumes that depend on this cluster.
     return await with_dependents(kube, settings, observed)
 
 
@@ -137,8 +147,9 @@ async def observe_path_conflicts(
 ) -> dict[tuple[str, str], str]:
     """Return a message for each requested (node, path) that belongs to another cluster.
 
-    Other clusters are read only while this one requests a path that it does not hold yet. Nodes are shared by all
-    namespaces, so clusters in unwatched namespaces count too. Their paths are taken from their spec and status.
+    A path is the directory or device on a node in which a daemon keeps its data, and a cluster *holds* it once a daemon
+    has used it. Other clusters are read only while this one requests a path that it does not hold yet. Nodes are shared
+    by all namespaces, so clusters in unwatched namespaces count too. Their paths are taken from their spec and status.
 
     Args:
         namespaces: The namespaces that the operator watches. Empty means all.

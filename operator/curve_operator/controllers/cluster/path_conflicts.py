@@ -1,4 +1,8 @@
-"""Detect host paths that a cluster requests but that belong to another cluster."""
+"""Detect host paths that a cluster requests but that belong to another cluster.
+
+A *host path* is the directory or device on a node in which a daemon keeps its data. Several CurveClusters can name the
+same one, or one inside another. The plan reports such a conflict, and places no chunkserver or metaserver there.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
     If `settings` is None, the spec is invalid and only the held paths are known.
     """
     held = {found for item in observed.objects.of_kind(StatefulSet) if (found := host_path(item))}
-    # The data is still on the node even if someone has deleted the StatefulSet.
+    # The cluster's status lists its disks too. Their data is still on the node if someone has deleted the StatefulSet.
     held |= {
         (item.node, item.path)
         for component in ("chunkserver", "metaserver")
@@ -51,7 +55,8 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
     if settings is not None:
         layout = place_daemons(settings, observed)
         requested = [each for component in reversed(COMPONENTS) for each in component.host_paths(settings, layout)]
-        # The directories of the initial etcd members count as held too, even if their StatefulSets are gone.
+        # The directories of the initial etcd members count as held too, even if their StatefulSets are gone. That
+        # applies only once the cluster has had daemons, because a new one has no data to protect.
         if observed.ever_ran:
             held.update(etcd.host_paths(settings, layout))
     return [PathClaim(*each, held=each in held) for each in dict.fromkeys((*sorted(held), *requested))]

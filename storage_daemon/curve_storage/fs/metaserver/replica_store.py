@@ -58,6 +58,7 @@ class MetadataReplicaFactory:
         return loaded
 
     async def end(self, machine: MetadataStateMachine, move_directory: Callable[[], None]) -> None:
+        """Close a replica and move its directory away, once no worker thread uses its database."""
         async with machine.busy:
             self._close(machine.path)
             move_directory()
@@ -83,7 +84,8 @@ class MetaStore:
 
     Attributes:
         lacks_headroom: Whether the disk is the node's own, and more metadata would bring it near the eviction of pods.
-        pressure: 0 unless the disk is nearly full. It then rises to 100 as the remaining space is used.
+        pressure: 0 unless the disk is nearly full. It then rises to 100 as the remaining space is used. Under
+            pressure, the quota directories with the most metadata may no longer grow (see `pressure`).
         is_node_disk: Whether the disk is the node's own.
     """
 
@@ -108,6 +110,7 @@ class MetaStore:
         self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
         try:
             free = shutil.disk_usage(self._data).free
+            # While the disk has enough free space, the base follows the replicas' size, so the whole allowance is left.
             if self.is_node_disk and self.used and headroom.spare_bytes(self._data, headroom.MIN_FREE) > 0:
                 self._base = self.used
             room = headroom.room_for_database(self._data, self.used - self._base) if self.is_node_disk else free
@@ -139,6 +142,7 @@ class MetaStore:
             with suppress(OSError):
                 await asyncio.to_thread(write_atomic, self._data / _BASE_FILE, b"%d" % self._base)
                 self._saved_base = self._base
+        # Close the idle point-in-time views of the databases, from which dumps and checks of a file system read.
         for each in self._copysets.by_group.values():
             each.exports.expire(self._clock.monotonic())
         if any(self._copysets.trash.iterdir()):

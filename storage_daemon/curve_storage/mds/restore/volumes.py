@@ -1,10 +1,12 @@
 """Derive the records of volumes and snapshots from the facts in the copysets. This module performs no I/O.
 
-The facts always take precedence over the backup, even over a later change that the backup has. Nothing can have relied
-on a change that was not recorded, and an earlier restore of another backup may have continued without it.
-
+This is part of a metadata restore, in which `tables` begins with the contents of a backup of etcd that may be outdated.
 A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `mds.volumes.facts`). Its
-*traces* are all that the copysets have reported about it (see `inventory`).
+*traces* are all that the copysets have reported about it (see `inventory`). `traces.found` has the segments that they
+store, but that the restored metadata lacks or may place wrongly.
+
+The facts take precedence over the backup, even over a later change that the backup has. Nothing can have relied on a
+change that never reached the homes, and an earlier restore of another backup may have continued without it.
 
 A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. A *cut* is the
 versioned message that tells the copysets a volume's snapshots and the snapshot number `sn` that its writes must carry.
@@ -31,7 +33,7 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
     volume too, but its segments were found, the result has no path.
     """
     home = tables.homes.get(volume)
-    # The exception is a backup that knows of newer facts, which a skipped copyset may have.
+    # The backup wins only if it says that newer facts had reached the homes, and a skipped copyset may be hiding them.
     if traces.facts and not (has_skipped and home and home.version > traces.version):
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:
@@ -46,8 +48,9 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
 def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
     """Return whether the copysets must know a volume from the backup, so that it counts as deleted if none does.
 
-    That is so if its metadata was copied to copysets that all still exist, or if it is being cloned, which begins with
-    such a copy. Copysets remember a removal only until thousands of further volumes have been removed.
+    That is so if its facts were stored in homes that all still exist, or if it is an unfinished clone, because cloning
+    begins by storing them. The deletion must be inferred in this way, because copysets remember a removal only until
+    thousands of further volumes have been removed.
     """
     home = tables.homes.get(entry.id)
     return bool(entry.pending_clone or (home and home.version and all(key in tables.copysets for key in home.copysets)))
@@ -56,7 +59,8 @@ def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
 def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) -> None:
     """Drop a restored clone's references to source snapshots that no longer exist.
 
-    The recovered metadata of its source volumes may be newer than its own.
+    The recovered metadata of its source volumes may be newer than its own. `pending_clone` names the snapshot from
+    which the volume is still being cloned, and `sources` lists the (volume, `sn`) of all whose data it shares.
     """
 
     def find(volume: int, sn: int) -> SnapshotRecord | None:
@@ -94,6 +98,7 @@ def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Call
     """Return a restored volume, marked to resend its list of snapshots (cut) if a copyset may have a different list.
 
     That is so after an interrupted snapshot, and for the segment of a failed allocation, which never received the list.
+    `next_version` returns a number that is greater than its argument.
     """
     sn = max(entry.sn, traces.sn)
     # The first test finds the interrupted snapshot. The second applies to a volume that has cuts at all (`sn` is not 0)
@@ -115,12 +120,17 @@ def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
     outdated = traces.key_records - {key_records.encode(entry)}
     if entry.data_key is None or not outdated:
         return entry
+    # `previous` is that mark: the fingerprint of the master key that a restore from the outdated copy would need.
     previous = key_records.decode(max(outdated)).fingerprint.hex()
     return replace(entry, data_key=replace(entry.data_key, previous=previous))
 
 
 def with_new_epoch(entry: EntryRecord, epoch: int) -> EntryRecord:
-    """Return the volume with a new epoch, which ends all sessions. Its nodes may open it again."""
+    """Return the volume with a new epoch, which ends all sessions. Its nodes may open it again.
+
+    The *epoch* is the number by which copysets fence writers: they reject those with a lower one. `generation` orders
+    the writers within an epoch, and so starts again. `fenced_epoch` is the epoch that all copysets are known to have.
+    """
     # `attach_epoch` lets the node continue to present the epoch that it got with its attachment. A shared volume has
     # that epoch in each of its attachments instead. `fenced_epoch` is set in advance: the caller fences the copysets
     # before it stores the record.

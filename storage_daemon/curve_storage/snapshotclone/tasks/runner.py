@@ -3,6 +3,11 @@
 A step that fails for a temporary reason, such as an unreachable or full store, is retried until `supervisor` stops the
 task. Any other error fails the task. In both cases the task ends with a step that removes what it no longer needs.
 
+A *task* is the record of one such operation, and a *run* (`TaskRun`) is its execution in this process. A task that
+needs a stable image of its source takes a *temporary snapshot*. A restore or copy fills its volume at a staging path,
+and then *publishes* it by renaming it. A clone task is requested through the service's REST interface. It ends once the
+MDS has made the clone, unless the user asks to *flatten* it, that is, to make it independent of its source.
+
 The tables below list the steps of each kind of task. A step may be interrupted anywhere and is then run again, so each
 must be repeatable. A *deposed* instance has lost its leadership, but its last requests may still arrive and, for
 example, create a snapshot. The record of an ended task is therefore kept for a while, and its clean-up is repeated when
@@ -45,6 +50,7 @@ STEPS: Mapping[Kind, Steps] = {
         "upload": partial(backup_steps.upload, volume_pages.add_pages),
         CLEAN_UP: partial(backup_steps.clean_up, TaskRun.delete_temporary_snapshot),
     },
+    # A deletion reuses the record of the backup's task, which it may have interrupted before that could clean up.
     "delete": {DELETE_SNAPSHOT: TaskRun.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": verify_steps.verify},
     "restore": {
@@ -211,7 +217,8 @@ class TaskRunner(ScrapeCollector):
         async with self._context.lock(task_id):
             await self._interrupt(task_id)
             try:
-                # This also waits for a commit that the task had begun.
+                # The cancelled run may still be writing its record. This is a write to etcd too, and they are made one
+                # at a time, so the record is final afterwards.
                 await self._table.confirm_leadership()
                 yield self.get(task_id)
             finally:
@@ -270,6 +277,7 @@ class TaskRunner(ScrapeCollector):
             await run.save(step=following)
 
     async def _record_verification(self, task: Task, *, is_damaged: bool) -> None:
+        """If the task verifies a backup, store its verdict. Other kinds of tasks record nothing."""
         if task.kind == "verify":
             now_ms = int(self._context.clock.wall() * 1000)
             await self._context.verifications.record_full(task.source.id, now_ms, is_damaged=is_damaged)
@@ -281,7 +289,7 @@ class TaskRunner(ScrapeCollector):
         """
         now = self._context.clock.monotonic()
         for task in self.list_tasks():
-            # The record of a REST user stays until that user removes it.
+            # Only clone tasks from the REST interface have a `user`, who removes their records.
             if task.ended and not task.user and now - self._ended_at.setdefault(task.id, now) >= retention:
                 try:
                     await self.forget(task)
@@ -289,6 +297,8 @@ class TaskRunner(ScrapeCollector):
                     raise
                 except (CurveError, OSError) as error:
                     log.warning("cannot clean up after an expired task; will retry", task=task.id, error=str(error))
+        # An *orphaned* snapshot is a temporary one whose task no longer exists, as after a restore of the metadata. An
+        # *abandoned* one was taken in advance by the CSI driver, for a backup that has not started in time or was lost.
         for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
             if await self._context.is_orphaned(snapshot.labels) or await self._context.is_abandoned(snapshot):
                 try:

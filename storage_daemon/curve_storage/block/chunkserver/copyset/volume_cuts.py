@@ -37,8 +37,8 @@ class VolumeCuts(msgspec.Struct):
         live: The snapshots in ascending order. Those from `confirmed_sn` on are provisional (see `advance`).
         hold_ms: For how long the latest cut delays the replies to writes, or 0 once they have been released.
         older_chunks: The chunks that may have been written before the volume's first cut, or None until the leader has
-            listed them. Replicas cannot each consult their own files, because they free emptied ones at different
-            times.
+            listed them. Only these have an ordinary chunk file below the files with later writes (see `layer_table`).
+            Replicas cannot each consult their own files, because they free emptied ones at different times.
         stamps: The sequence number and the random identifier (stamp) of cuts, in ascending order. Each has made all
             lower numbers final.
     """

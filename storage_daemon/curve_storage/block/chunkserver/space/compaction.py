@@ -56,11 +56,15 @@ async def read_move(
 
     A client's write may take a block away from its source during the read. The data read for that block is arbitrary,
     but it no longer needs to move, so applying the command skips it. There is no such protection if the layers of a
-    clone's origin are merged during the read, so the caller must not move those meanwhile.
+    clone's origin are merged during the read, so the caller must not move those meanwhile. `Compactor` ensures that by
+    making one move at a time.
     """
     places = _sources(copyset, move)
+    # A chunk's ordinary file, its *base*, may have unwritten blocks, which need no copying. Only its header tells
+    # which, so load that first instead of waiting for the disk on the event loop.
     await prefetch_bases(copyset, places)
     allocated = allocated_blocks(copyset, places)
+    # This step copies the first `max_blocks` of the written blocks.
     data = lowest(allocated, max_blocks)
     if data:
         check_space(copyset, move.target)

@@ -6,7 +6,11 @@ downloaded into memory in advance in two cases: *read-ahead* follows a sequentia
 
 A *slice* is a written range of a file. Its objects are uploaded first, and become part of the file when the caller
 commits the slice at the metaserver. Until then they are *uncommitted*, and the mount reports the oldest of them so that
-they are not deleted as orphans.
+they are not deleted as orphans. An *inline* slice contains its data instead of naming objects, and a slice with neither
+is a hole. A mount may record a change in its local write-behind *journal*, and send it to the metaserver later.
+
+A coroutine may be started here without an asyncio task (see `aio.eager`). It calls `eager.ensure_task` before it uses a
+store, because timeouts need a task.
 
 Prefetching guesses, so it has a *budget* of bytes. Each prefetch spends its size, and reading the slice earns that back
 with a bonus. Prefetching therefore stops by itself when its downloads go unused.
@@ -120,7 +124,8 @@ def _read_and_encrypt(
 class SliceStore:
     """The object store client of one data process.
 
-    Object names include the process generation, so they never collide with those of earlier processes.
+    Object names include `generation`, which grows with each restart of the mount's data process, so they never collide
+    with those of earlier processes.
 
     Attributes:
         healthy: Whether the most recent upload succeeded. Only then may close(2) leave an upload to the background.
@@ -155,7 +160,8 @@ class SliceStore:
     def oldest_uncommitted(self) -> int:
         """The lowest number of an object that this process may still add to a file. Objects are numbered in order.
 
-        Objects that its existing write-behind journal entries refer to do not count.
+        Objects that its existing journal entries refer to do not count, so a mount must send its journals before it
+        reports this number.
         """
         return min(self._uncommitted, default=self._count + 1)
 
@@ -260,7 +266,10 @@ class SliceStore:
         return Slice(offset, length, objects, salt=message.salt if message else b"")
 
     async def upload_inline(self, ino: int, file_slice: Slice) -> Slice:
-        """Upload a slice's inline data and return an equivalent slice that refers to the object. Raises NoSpace."""
+        """Upload a slice's inline data and return an equivalent slice that refers to the object. Raises NoSpace.
+
+        This is for the data of a small file that close(2) has left in the journal, before that entry is sent.
+        """
         return await self._upload(partial(self._write_inline, ino, file_slice))
 
     async def _write_inline(self, ino: int, file_slice: Slice, store: int) -> Slice:
@@ -423,6 +432,8 @@ class SliceStore:
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> memoryview:
         """Download and verify the bytes between two offsets of a slice, which must lie in one object."""
         end = min(end, file_slice.length)
+        # Try the chunkservers first, bypassing the object server. None means that this was impossible or has failed.
+        # After the mount has ended with a fatal error, nothing is read, and `_with_retries` raises that error.
         data = None if self._calls.fatal_error else await read_directly(self.stores, ino, file_slice, start, end)
         if data is None:
             data = await self._with_retries(lambda: read_from_store(self.stores, ino, file_slice, start, end))

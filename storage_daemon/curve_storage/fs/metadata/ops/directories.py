@@ -9,7 +9,12 @@ Partition 0 has the real root directory, and every other partition an invisible 
 *referral* is an entry of the real root that stands for a quota directory in another partition (see `referrals`).
 
 An inode that loses its last name is not removed here, because a mount may have it open. `gc.retain` queues it instead.
-Each name of a file counts as one file towards the quotas, and its bytes count once.
+Each name of a file counts as one file towards the quotas, and its bytes count once. A file without a name counts only
+while it is open, which `slices.charge_unlinked` records in `open_unlinked`.
+
+A *lease* is a mount's temporary, exclusive right to change certain inodes. The mount then runs these functions on its
+own copy of them and records the requests in a *journal*, which the metaserver replays later with the same functions.
+Reading an inode that another mount has leased aborts the request with a conflict.
 """
 
 from __future__ import annotations
@@ -89,6 +94,7 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
         if not (request.or_open and other.is_file and allowed):
             fail(errno.EEXIST)
         return InodeReply(inode=other)
+    # Under a lease, the mount has chosen the number already, and the new inode belongs to that lease too.
     ino = partition.allocate_ino(request.ino)
     inode = Inode(ino, request.mode & 0xFFFF, request.uid, request.gid, 0, time, time, time, device=request.device)
     inode.quota_dir = parent.quota_dir
@@ -303,6 +309,7 @@ def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, t
 
 def _remove_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEntry, time: int) -> None:
     delete_entry(partition, parent, name, entry)
+    # Other mounts must stop caching the names of this inode.
     partition.stale_names.add(entry.ino)
     _update_counts(partition, parent, partition.inode(entry.ino), -1, time)
 

@@ -48,9 +48,11 @@ def begin(partition: Partition, session: int, request: BeginSnapshot) -> Reply:
 def commit(partition: Partition, session: int, request: CommitSnapshot) -> SnapshotReply:
     """Give a complete snapshot its name, unless that is taken. Reply with the snapshot that has the name."""
     snapshot = request.snapshot
+    # This is no error, because the caller compares the existing snapshot with what it wanted, and may accept it.
     if (existing := find(partition, snapshot.name)) is not None:
         return SnapshotReply(snapshot=existing)
     begun = _load(partition, _unnamed_key(snapshot.id))
+    # Unless this session is still taking the snapshot, it may be abandoned, and its pages partly removed.
     if begun is None or session not in begun.sessions:
         fail(errno.ESTALE)
     partition.delete(_unnamed_key(snapshot.id))
