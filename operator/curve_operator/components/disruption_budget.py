@@ -182,6 +182,7 @@ def _pool(
         if (ids := known.get(each.name))
         for daemon_id in (ids.id, *ids.replaces)
     }
+    # A view is what the MDS reports about one daemon ID.
     for view in views:
         # A daemon without copysets (Raft groups) holds no replicas, so its loss degrades nothing.
         if view.copysets:
@@ -221,7 +222,11 @@ def _current_node(context: PlanContext, daemon: str) -> str:
 
 
 def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
-    """Return whether a chunkserver or metaserver that the MDS lists has this daemon's zone and server."""
+    """Return whether a chunkserver or metaserver that the MDS lists has this daemon's zone and server.
+
+    The *server* is the machine name that a daemon reports, which is by default that of its node. A daemon that is
+    moving from a simulated zone to a real one (see `planning.zone_spread`) may already report its `target_zone`.
+    """
     return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.target_zone, daemon.node))
 
 

@@ -1,4 +1,12 @@
-"""Run one operator process: the health endpoint, leader election, watches and workers."""
+"""Run one operator process: the health endpoint, leader election, watches and workers.
+
+Only the process that holds the Kubernetes Lease acts. It has one *worker* for each CurveCluster and CurveFilesystem,
+which reconciles that resource. Two sets of watches wake the workers: the kopf framework watches the resources
+themselves, and `owned_watches` the objects that they own. Only the first can start a worker.
+
+Several installations of the operator may see the same resource. `Ownership` lets only the one whose `operator_id` is
+annotated on the resource reconcile it.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +102,7 @@ class OperatorProcess:
     async def _lead(self, kube: KubeClient, lease: LeaderElector, clock: SystemClock, stop: asyncio.Event) -> int:
         """Run the watches and workers while this process holds the Lease."""
         operator_id = f"{self.lease_namespace}/{LEASE_NAME}"
+        # These are the configured namespaces to which the operator has access. Here too, empty means all.
         watched = await scope.accessible_namespaces(kube, self.namespaces)
         publisher = StatusPublisher(kube, self.identity, lease.is_leader, clock.wall)
         reconcilers: dict[type[CustomResource], ClusterReconciler | FilesystemReconciler] = {
@@ -127,6 +136,7 @@ class OperatorProcess:
             tasks["schedules"] = asyncio.create_task(schedules.serve(kube, clock))
             tasks["sweep"] = asyncio.create_task(schedules.keep_sweeping(kube, clock))
         if watched:
+            # This task ends when access to a namespace is gained or lost, so that the restart renews the watches.
             tasks["scope"] = asyncio.create_task(
                 scope.monitor_namespaces(publisher, operator_id, self.namespaces, watched)
             )

@@ -4,6 +4,11 @@ All of this is created when the MDS wins the election and discarded when it stop
 except what is in etcd. The background tasks begin only once the chunkservers have *confirmed* that they have seen no
 newer metadata than etcd holds. If one has, the metadata is *refused* (`state.refusal`): requests fail, and the ordinary
 tasks end. See `topology.metadata_version`.
+
+For that comparison, the metadata has a version number, the *stamp*, which a background task raises as it changes.
+
+A *restore* of the metadata has two stages, during which `tables.restore` exists. A backup is first *loaded* into etcd,
+and `RestoreProcedure` then brings it up to date from the chunkservers. Each new term starts that procedure again.
 """
 
 from __future__ import annotations
@@ -303,6 +308,7 @@ class LeaderTerm:
                 task.cancel()
 
     def _abandoned(self, error: CurveError) -> None:
+        """Make this MDS resign. The cluster state calls this when it is abandoned and accepts no more commits."""
         self.reason = self.reason or str(error)
         self.ended.set()
 
@@ -326,7 +332,8 @@ class LeaderTerm:
 
     async def _metadata_version_loop(self) -> None:
         await self._loop("stamps", STAMP_INTERVAL, self.version_guard.stamp)
-        # The first loop ends if the metadata is found to be outdated, and only then does this one have work.
+        # The first loop ends if the metadata is found to be outdated. This one then ends the term once the contents of
+        # etcd have been replaced, so that the next term loads them.
         await self._loop("refused metadata", STAMP_INTERVAL, self.version_guard.recheck_rejected, refused=True)
 
     async def _loop(

@@ -6,6 +6,10 @@ know a file system or the labels of its volume, although their data exists.
 A file system without S3 keeps its objects on a block volume at a path that is derived from its name. Two labels on that
 volume record the name and the ID of the file system (see `StoreVolume`). The path alone proves nothing, because an
 administrator can put another volume there.
+
+A file system can have *additional* stores on further volumes. Each has a *number*, which appears in the names of its
+volume and Kubernetes objects, and is distinct from its *ID* in the file system's table of stores. The *cold* store is
+the bucket in `spec.tiering`, which receives files that have long been unchanged. All other stores are *regular*.
 """
 
 from __future__ import annotations
@@ -229,7 +233,10 @@ class ObservedFilesystem(ObservedResource):
 
     @property
     def only_node(self) -> str:
-        """The node on which all scheduled object server pods run, or "" if there is not exactly one."""
+        """The node on which all scheduled object server pods run, or "" if there is not exactly one.
+
+        The operator moves apart two object servers that share a node, and needs `nodes` and `daemons` only for that.
+        """
         nodes = {pod.spec.node_name for pod in self.live_pods if pod.spec.node_name}
         return nodes.pop() if len(nodes) == 1 else ""
 
@@ -244,6 +251,7 @@ class ObservedFilesystem(ObservedResource):
         # account for data in the store.
         if self.reported.error or self.is_from_other_cluster or (record and record.state != "creating"):
             return False
+        # A volume that was merely renamed still counts, but one that has been deleted does not.
         stray = self.reported.stray
         volume = self.volume or (stray if stray and not stray.trashed else None)
         if volume is None or volume.content == DELETED:

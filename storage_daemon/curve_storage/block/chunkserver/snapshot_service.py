@@ -8,6 +8,11 @@ Snapshots are identified by numbers. A volume's *sequence number* (`sn`) is grea
 is the sequence number at that time. A chunk's layers form its *stack*, and the stack of a cloned chunk also names its
 *origin*, from which it reads all other blocks. Sets of blocks are integers with one bit for each block.
 
+A cut lists all snapshots that should exist, and takes effect only if its `version` is the volume's highest yet. It can
+*hold* back the replies to the volume's writes, until RELEASE arrives or `hold_ms` have passed. To *flatten* a clone is
+to copy the blocks that it reads from its origins, which makes it independent. RETIRE frees the current data of chunks
+after a rollback or a purge, and leaves that of snapshots and clones.
+
 A *read barrier* waits until this replica has confirmed that it leads and has applied all committed entries.
 """
 
@@ -153,6 +158,7 @@ class SnapshotService:
         return await usage.measure(copyset, meta.volume)
 
     async def _changes(self, copyset: Copyset, meta: ChangedBlocksRequest) -> list[ChunkChanges]:
+        """Return how the requested chunks differ between a snapshot and an older one, the `base`, if that is given."""
         if meta.base is not None and meta.base > meta.snapshot:
             raise InvalidArgument(
                 f"cannot list changed blocks: the base {meta.base} is newer than the snapshot {meta.snapshot}",
@@ -162,6 +168,7 @@ class SnapshotService:
         await self._host.read_barrier(meta.group)
         changes = []
         for chunk in meta.chunks:
+            # Read the headers of the chunk files ahead, so that `chunk_changes` does not block the event loop on them.
             await prefetch_bases(copyset, locate(copyset, chunk, meta.volume, meta.snapshot, ALL_BLOCKS))
             self._chunks.check_chunk(copyset, chunk, meta.volume)
             copyset.allocations.check_restored(chunk, 0, CHUNK_SIZE)
@@ -196,6 +203,8 @@ def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, s
         changed |= allocated_blocks(copyset, locate(copyset, chunk, volume, base, ALL_BLOCKS))
         if stack.origin is None or stack.origin.sn <= base:
             changed &= stack.owned_between(base, snapshot)
+    # This version is the sequence number at which the chunk last changed, and not the version of a cut. Together with
+    # the stamp of the cut that made it final, it identifies the chunk's content.
     version = stack.version(snapshot)
     stamp = copyset.layers.volumes[volume].stamp_of(version)
     return ChunkChanges(chunk, version, to_bitmap(changed), to_bitmap(allocated), stamp)

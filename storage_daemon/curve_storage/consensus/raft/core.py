@@ -2,7 +2,7 @@
 
 The inputs are `tick`, `step`, `propose`, `read`, `change_members`, `transfer`, `resign`, `persisted`, `applied_to`,
 `compact`, `restore` and `leader_lost`. After any of them, `ready` returns what the host must do (see `messages.Ready`).
-To follow the handling of a message, start at `step`.
+The *host* is the code that drives this object and performs its I/O. To follow a message, start at `step`.
 
 `Raft` holds the member's role and coordinates these components, each of which depends only on those before it:
 
@@ -276,6 +276,7 @@ class Raft:
         elif self.hibernation.handle_request(message):
             self._hibernate()
         else:
+            # This member has not agreed to hibernate, so it stays awake even if it had agreed to an earlier request.
             self.hibernating = False
 
     def _on_hibernate_reply(self, message: Message) -> None:
@@ -293,6 +294,7 @@ class Raft:
             and (not self.in_lease() or self.follower.is_transfer_vote(message))
         )
         if self.election.handle_vote_request(message, eligible):
+            # Having voted for another member, this one gives up its own attempt and allows that election time to end.
             if self.role is Role.PRE_CANDIDATE:
                 self.role = Role.FOLLOWER
             self._reset_election_timer()
@@ -308,6 +310,7 @@ class Raft:
                 # This is how the target of a leadership transfer declines it (see TIMEOUT_NOW in `step`).
                 self.leadership.on_vote_rejected(voter)
             elif self.role is asking_role and election.record_rejection(voter):
+                # So many voters have refused that this member cannot win.
                 self.role = Role.FOLLOWER
         elif is_prevote:
             is_for_next_term = message.term == self.out.term + 1
@@ -402,8 +405,8 @@ class Raft:
     def leader_lost(self, now: float, *, dead: bool) -> None:
         """Campaign earlier because the leader's process is gone or seems to be.
 
-        If `dead` is true, the process has certainly restarted and its lease is void. Otherwise it is only unreachable,
-        and the lease is still honoured.
+        If `dead` is true, the leader has resigned or its process has restarted, so it serves no more reads and its
+        lease is void. Otherwise it is only unreachable, and the lease is still honoured.
         """
         self.clock.advance(now)
         if self.role is Role.LEADER or not self.voter:
@@ -500,6 +503,7 @@ class Raft:
             self.follower.contact = now if contact is None else contact
             self._reset_election_timer()
             if contact is not None:
+                # The silence since `contact` already counts towards the election timeout.
                 self.deadline = self.election.advance(now - contact)
 
     # --- the host ----------------------------------------------------------------------------------------------------

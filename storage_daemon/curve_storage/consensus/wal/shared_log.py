@@ -9,6 +9,10 @@ A group *needs* a segment until a checkpoint of its state machine covers the gro
 index (`GroupLog`) changes as soon as a record is appended, but a truncation, removal or relocation frees older segments
 only in `finish`, because a crash before that would bring their entries back into use.
 
+A *relocation* copies old entries that a group still needs to the end of the WAL, so that their segments can be
+reclaimed. A group's *base index* is the index just before its first entry in the WAL. Each segment begins with the
+state of every group, so recovery does not depend on reclaimed segments.
+
 If a new segment is needed and none is ready, the WAL is `stalled`: appends are queued in order until one is available.
 
 Each append is therefore written as a function, usually named `put`, that returns False if there is no space and is then
@@ -202,6 +206,7 @@ class SharedLog(RelocatingAppender):
             if not self._put(log, RESTORE, term=term, index=index, header=pack_membership(membership)):
                 return False
             log.restore(index, term, membership)
+            # The snapshot counts as a checkpoint at this index.
             log.released = index
             # The snapshot replaces all entries after index 0. This frees only the segments of those written so far, and
             # not those of entries that are appended before this record is durable.
@@ -326,6 +331,7 @@ class SharedLog(RelocatingAppender):
             return False
         was_idle = position == self._idle_position
         self._idle_position = position
+        # `_reserve_space` would start a new segment if there is no room for the mark, so none is written near the end.
         # If the segment is full, the start of the next segment provides the evidence.
         if not was_idle or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
             return False

@@ -7,6 +7,10 @@ A file system's metadata is divided into partitions, and a request is routed to 
 object store has a *marker* object that names the file system, which is how a wrong or empty store is recognized. The
 *key record* of an encrypted file system is its data key, wrapped with a master key. The MDS has it, and partition 0
 keeps a copy for dumps and for a restore of etcd.
+
+A *dump* is a file with all metadata of a file system, and an *import* creates a new file system from one. The *store
+table* lists the object stores by ID, beginning with store 0, which was given at the creation. Its `active` stores
+are those from which objects are read.
 """
 
 from __future__ import annotations
@@ -51,8 +55,8 @@ _PROBE: Final = "probe"
 async def markers_on_object_servers(cluster: Cluster, location: str = "") -> dict[int, bytes]:
     """Return the content that each file system's marker object should have on the object server at `location`.
 
-    A marker identifies the file system that owns the objects. The result is keyed by file system ID. Without a
-    location, it covers the file systems that use exactly one object server.
+    A rebuild of the server's index uses the result, which is keyed by file system ID, to rewrite lost markers. Without
+    a location, it omits the file systems with several object servers, because it cannot tell which one is meant.
     """
     markers = {}
     for each in (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems:
@@ -127,8 +131,9 @@ async def create(
 ) -> pb.Filesystem:
     """Create a file system. If it already exists with this object store and encryption, it is left unchanged.
 
-    `fill` populates the new file system; without it, the file system is empty. `key_record` has the data key of what it
-    adds. Raises CurveError. If the object store does not work, the creation is rolled back.
+    An import passes `fill`, which creates the partitions from its dump, and the dump's `key_record`. Otherwise the
+    partitions are formatted as empty ones. Raises CurveError. If the object store does not work, the creation is
+    rolled back.
     """
     service = cluster.mds.filesystems
     request = pb.CreateRequest(name=name, store=store, store_options=options, pool=pool, partitions=partitions)
@@ -164,7 +169,10 @@ async def create(
 
 
 async def _format(metadata: RemoteMetadataClient, command: FormatPartition) -> bool:
-    """Format all partitions. Return False if one of them belongs to an import."""
+    """Format all partitions. Return False if one of them belongs to an import.
+
+    Formatting can be repeated. It fails with EEXIST only for an imported partition, because others may be missing.
+    """
     for partition_ino in metadata.partition_inos:
         if (await metadata.execute(partition_ino, command, expected=(errno.EEXIST,))).errno:
             return False

@@ -9,6 +9,9 @@ process or open file that holds a lock. A write error arises when writes that we
 dropped. It is recorded for each handle that is open, and also for the inode, so that an fsync reports it even if those
 handles have been closed.
 
+A handle's error fails its next write once, and fails every fsync, so that merely repeating the fsync cannot suggest
+that the data is safe. It is cleared when an fsync has reported it and the application then writes or truncates.
+
 The records are:
 
 - `_OPENED` and `_RELEASED` add and remove a handle.

@@ -1,4 +1,11 @@
-"""Assemble an object server from its storage backend, its data port and its HTTP endpoint."""
+"""Assemble an object server from its storage backend, its data port and its HTTP endpoint.
+
+The backend is either a local directory or a Curve volume. Several servers share a volume through `FailoverBackend`:
+the *active* one has it attached and serves the objects, and the *standbys* redirect clients to that one.
+
+Each part registers its cleanup in `_closing`, which runs in reverse order. The ports therefore close first, and the
+requests in progress end before a directory's lock is released.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +86,7 @@ class ObjectServer:
             self._closing.push_async_callback(self.failover.close)
             self.failover.start()
             active = metrics.gauge("curve_objectserver_active", "1 while this server is the active one for its volume")
+            # Only the active server has the store open and can report its space.
             active.set_function(lambda: backend.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
@@ -106,6 +114,8 @@ class ObjectServer:
     def _create_failover(self, volume: VolumeConfig, keyring: Keyring | None, clock: ClusterClock) -> FailoverBackend:
         cluster = self._cluster(ClientConfig(mds=volume.mds, tls=self._config.tls))
         self._closing.push_async_callback(cluster.close)
+        # The second argument supplies the token for requests to other servers. Without a keyring, `bytes()` supplies an
+        # empty one.
         channels = partial(cluster.channels, bytes if keyring is None else ClusterToken(keyring, clock))
         reference = pb.VolumeRef(path=volume.path, id=volume.id)
         address = self._config.advertise

@@ -4,6 +4,14 @@ A volume's *facts* are the copy of its records that some copysets keep, so that 
 which data depends, such as a new size, epoch or writer, is not acknowledged until the facts have it. For other changes
 one attempt is made, and a background task catches up if it fails.
 
+A volume is *attached* to a *holder*, which is a node or a component of Curve, and receives a new *epoch* to fence a
+previous holder. A client then *opens* it, which starts a *session* and yields a token for the chunkservers. A *shared*
+volume is attached to several nodes, and a node *acquires* it to become its only writer. See `volumes.attachment`.
+
+The caller's certificate limits what it may access. A node may use only the volumes that are attached to it, and
+`calling_node` returns its name, or "" for any other caller. A server may use only the volumes of object stores.
+
+A `LeaderTerm` has the services of the current leader, and its `run` completes a change even if the caller disconnects.
 `_confirmed_term` waits until the metadata is known to be up to date. `_term_for_client` is for clients that already use
 a volume: if etcd is empty, it also makes them wait for a restore, instead of telling them that the volume is gone.
 """
@@ -88,6 +96,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         entry = term.namespace.find(request.volume.path, request.volume.id)
         check_node(entry, calling_node())
         check_server(entry)
+        # The reply has the cluster time, or 0 until a new leader has compared its clock with those of the chunkservers.
         now_ms = term.context.now_ms() if term.context.is_time_trusted() else 0
         return pb.VolumeReply(volume=convert.volume(term, entry), now_ms=now_ms)
 
@@ -192,6 +201,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 todo="Release it from the failed node: curve volume release PATH --node NODE",
             )
         else:
+            # With automatic sharing, a node acquires the volume by writing to it. Otherwise it must ask first.
             explicit = request.sharing != pb.SHARING_AUTOMATIC
             attach = partial(term.attachments.attach_shared, node=holder.name, explicit=explicit)
         entry: EntryRecord = await term.run(
@@ -208,6 +218,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return pb.AttachVolumeReply(volume=volume, epoch=entry.epoch_of(get_node_name(holder)))
 
     async def AcquireVolume(self, request: pb.AcquireVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        # This is called only for its wait and its checks. `_entry` gets the term again.
         await self._term_for_client(context)
         # A node's certificate overrides the name in the request, which only an administrator can choose.
         node = calling_node() or request.node

@@ -1,6 +1,8 @@
 """Health checks of local pools and their disks.
 
-None of these reasons is critical, because a fault of a local disk affects only its own volumes.
+A *local pool* consists of disks of one node, and its copysets have one replica. Each check yields *health reasons*,
+the problems that the cluster's health report lists. None of these is critical, because a fault of a local disk affects
+only its own volumes.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ def check_local_pools(context: MdsContext, survey: CopysetSurvey, reserve: Space
 def _check_stopped_copysets(
     context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], survey: CopysetSurvey
 ) -> Iterable[HealthReason]:
+    """Report the pool's copysets that cannot serve I/O, which `survey.local` lists, with the most specific cause."""
     copysets = context.tables.copysets
     stopped = {key for key in survey.local.get(pool.id, ()) if key in copysets}
     if not stopped:
@@ -63,6 +66,11 @@ def _check_stopped_copysets(
 def _check_space(
     context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], reserve: SpaceReserve
 ) -> Iterable[HealthReason]:
+    """Report the writes that wait for space, because a disk is full or because of the `reserve`.
+
+    The last part of each disk is reserved for volumes that store no more than their size. `reserve.volumes` are those
+    that store more, because of their snapshots, and therefore get no more space on nearly full disks.
+    """
     todo = "Delete volumes or snapshots in this pool, or add a disk to it"
     for disk in context.members_of_pool(pool):
         if (state := context.monitor.servers.get(disk)) is not None and state.beat.disk is DiskState.FULL:
@@ -77,7 +85,10 @@ def _check_space(
 def _find_affected(
     context: MdsContext, pool: PoolRecord, volumes: list[EntryRecord], faulty: set[CopysetKey]
 ) -> list[EntryRecord]:
-    """Return the volumes with data in the `faulty` copysets, or even the empty ones if the pool has no others."""
+    """Return the volumes that have data, including that of their snapshots, in the `faulty` copysets.
+
+    If all copysets of the pool are faulty, even an empty volume is affected, because it has nowhere to write.
+    """
     if faulty.issuperset(context.tables.pool_copysets.get(pool.id, ())):
         return volumes
     return [each for each in volumes if faulty.intersection(context.tables.copysets_with_layers(each.id))]
@@ -107,6 +118,7 @@ def _check_local_disk(context: MdsContext, record: ChunkServerRecord, now: float
     reasons = list[HealthReason]()
     state = context.monitor.servers.get(record.id)
     # `check_local_pools` notices an outage only through the disk's copysets, so an empty disk is checked here.
+    # It does report a full disk, with or without copysets, so that reason is omitted.
     if not context.tables.copysets_of.get(record.id):
         reasons += (each for each in check_chunkserver(context, record, now) if each.code != "disk_full")
     elif state is not None and state.halted:

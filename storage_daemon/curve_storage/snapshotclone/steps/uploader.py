@@ -14,6 +14,12 @@ far, from which a later attempt continues. Work is avoided at three levels:
 1. A page whose identity matches a stored hint is shared whole.
 2. In any other page, a piece whose identity matches a hint in a similar page is shared without being read.
 3. A piece that was read is shared if its digest is known. Only the remaining ones are uploaded.
+
+A page's *key* says where in the source it starts, and finds the matching page of the parent. A *blob* is one stored
+copy of a piece. A *series* consists of the backups of one source, and only those share packs.
+
+After an upload, `choose_packs_to_retire` may find packs of which the backup uses little. The caller then makes a
+*second pass* with another `Uploader`, for which the first result is the parent and those packs are `unusable`.
 """
 
 from __future__ import annotations
@@ -142,8 +148,8 @@ class Uploader:
     Args:
         parent: The backup with which to share packs. It may have no pages.
         checkpoint: What earlier attempts have uploaded.
-        unusable: The packs of those two that the backup must not use.
-        take_turn: Frees the backup's slot and waits for another. It is called after each periodic checkpoint.
+        unusable: The packs of those two that are damaged, missing or being retired. Their pieces are uploaded again.
+        take_turn: Lets waiting backups upload, and returns when this one may go on. It follows periodic checkpoints.
         stores_checkpoints: Whether to store checkpoints, each of which replaces the previous one.
     """
 
@@ -163,6 +169,8 @@ class Uploader:
         self._series = format.series_of(run.task.id)
         self._unusable = unusable
         self._take_turn = take_turn
+        # A pack's ID contains the ID of the attempt that wrote it, which in turn begins with part of the backup's ID.
+        # Each attempt has its own encryption key, so the index also needs the keys of the packs that it may share.
         self._attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
         keys = parent.keys | checkpoint.keys | {self._attempt: secrets.token_bytes(KEY_BYTES)}
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
@@ -367,6 +375,7 @@ class Uploader:
             for pack, size in page.uses.items():
                 # Pages can share a piece, so their sum can exceed the size of the pack.
                 sizes[pack] = min(sizes.get(pack, 0) + size, self._index.packs[pack])
+        # The packs of all attempts of this backup count as uploaded, and those shared with earlier backups do not.
         own = format.uploader_of(self._run.task.id)
         header = replace(
             self._index.header,

@@ -1,6 +1,10 @@
 """Watch for attached volumes that only a new mount can repair, and report them to the MDS.
 
 The CSI controller reads the reports there, and restarts the pods that use those volumes.
+
+A volume is *broken* if the file system on it has become read-only or has shut down, or if the FUSE mount behind its
+device is lost. `Attachment.check_filesystem` looks for the first case, the attachment notices the second by itself, and
+both appear in `Attachment.broken_reason`. A report does not wait for the checks, and uses their latest results.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ The volume host does this at startup. It removes only what provably belongs to C
 
 An attached volume is a loop device over a file in a FUSE mount. A data process *serves* that mount and listens on a
 *control socket*, and the keeper holds a copy of its descriptor. An orphan that is still served is removed only if
-nothing uses it.
+nothing uses it. One that is not served is *lost*. The keeper's descriptor keeps its requests waiting forever, so its
+FUSE connection is *aborted*, which makes the kernel fail them.
 """
 
 from __future__ import annotations
@@ -78,9 +79,11 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> N
             continue
         try:
             # The volume is not attached, so no new data process will be started. It is lost unless one still serves it.
+            # Without a phase (None), it makes no difference whether the keeper holds its descriptor (`kept`).
             lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
             # Without an abort its users would hang forever, and so would every sync(2).
             if lost:
+                # The kernel identifies a FUSE connection by the minor device number of its mount.
                 _major, connection = entry.device
                 fuse_abort.abort(connection)
             await _detach_devices(entry, force=lost)
@@ -100,6 +103,7 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> N
         if int(number) not in owned and int(number) not in busy:
             await context.keeper.delete(name)
             _log.warning("removed an orphaned descriptor from the keeper", name=name)
+    # The store is the directory on this node that has a subdirectory with the state of each volume.
     for volume_id in context.store.volume_ids():
         if volume_id not in owned and volume_id not in busy:
             context.store.remove(volume_id)

@@ -1,8 +1,12 @@
 """The on-disk format of one cached file of an encrypted file system. It extends that of `cached_file`.
 
-Each piece has a slot of a fixed size in the data file: its length as a little-endian u32, and then what
-`FileCipher.seal` returns. A piece gets a new salt whenever it is written. A checksum would reveal something about the
-plaintext, so the first four bytes of that salt take its place. They tie the slot to the version in the checksum file.
+A cached file consists of a data file and a *checksum file*. The latter says which version of the content is cached, and
+has one entry for each *piece* of PIECE_SIZE bytes. After a power loss, the two files may disagree.
+
+Here, each piece has a slot of a fixed size in the data file: its length as a little-endian u32, and then what
+`FileCipher.seal` returns, which is a salt followed by the authenticated ciphertext. A piece gets a new salt whenever it
+is written. A checksum would reveal something about the plaintext, so the entry is the first four bytes of that salt.
+Decryption detects a damaged slot, and the entry detects an intact slot that belongs to another version.
 """
 
 from __future__ import annotations
@@ -48,6 +52,10 @@ class EncryptedCachedFile(CachedFile):
         return b"".join(parts), sums
 
     def _verified_range(self, data: bytes | memoryview, start: int, end: int) -> bytes | None:
+        """Return the plaintext from `start` to `end`, or None if a piece of it is absent, outdated or damaged.
+
+        `data` begins with the slot of the piece that contains `start`.
+        """
         first = align_down(start)
         parts: list[Buffer] = []
         for number, expected in enumerate(self._read_checksums(first, end)):
