@@ -1,8 +1,14 @@
 """Migrate one PVC: observe the objects, and take the next step until none is left.
 
+A migration gives a PVC another PersistentVolume. It takes the present one, the *source*, away from the PVC, and has a
+pod copy it to a new volume. That pod and its two temporary PVCs are in Curve's namespace. A PVC's volume is immutable,
+so the PVC is then deleted and created again, bound to the *destination*. That is the verified copy, the source itself
+after a cancellation, or an *old* volume, which is the retained source of an earlier migration.
+
 `plan.choose_step` makes every decision, and this module does the reading and writing. The progress is in the *record*,
-an annotation on the PersistentVolume that is being copied. That volume, the PVC's old volumes and the temporary objects
-carry a label with a hash of the PVC's name, by which any later command finds them.
+an annotation on the source. It names the destination only once that is decided, which ends the copying and the chance
+to cancel. The source, the old volumes and the temporary objects carry a label with a hash of the PVC's name, by which
+any later command finds them.
 """
 
 from __future__ import annotations
@@ -36,7 +42,10 @@ HOW_TO_CONTINUE = "Repeat the command to continue"
 
 
 class Migrator:
-    """Moves one PVC to another volume. All progress is stored in Kubernetes, so a later command can resume it."""
+    """Moves one PVC to another volume. All progress is stored in Kubernetes, so a later command can resume it.
+
+    `drivers` says for each of Curve's CSI drivers whether it is the file system driver.
+    """
 
     def __init__(self, kubectl: Kubectl, request: Request, drivers: Mapping[str, bool]) -> None:
         self._curve = kubectl.in_namespace(request.curve_namespace)
@@ -116,6 +125,7 @@ class Migrator:
 
         # Read the destination before the PVC. If Kubernetes binds the two in between, a patch that is based on this
         # observation carries an outdated version of the volume and fails, instead of undoing the binding.
+        # `found` is the pair of the source and its record.
         if found := find_migration(labelled):
             add_volume(found[1].destination)
         manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
@@ -128,9 +138,12 @@ class Migrator:
         observed = Observed(manifest, labelled, volumes, self._user.list(Pod), temporary_claims, temporary_pods)
         if found:
             migration = found[1]
+            # The PVC is about to be created again with its recorded owner references. Those of deleted owners are
+            # left out, or the garbage collector could delete it at once.
             if claim is None:
                 deleted = [each["uid"] for each in migration.owners if self._is_owner_deleted(each)]
                 observed = replace(observed, deleted_owners=deleted)
+            # The binding pod is an idle one that makes a class with WaitForFirstConsumer provision the new volume.
             pod = temporary_pods.get(migration.pod) or temporary_pods.get(migration.binding_pod)
             return self._add_report(observed, pod) if pod and not migration.destination else observed
         # No migration is recorded, so read what `checks` needs to decide whether one may begin.
@@ -183,6 +196,7 @@ class Migrator:
     def _check_admission(self, step: Step) -> None:
         """Raise CurveError if Pod Security, a LimitRange or a webhook would refuse an object of a later step."""
         for item in step.planned:
+            # The final PVC is the one that will replace the original under the same name.
             is_final = item["metadata"]["name"] == self._request.name
             try:
                 self._client_for(item).create(item, dry_run=True)

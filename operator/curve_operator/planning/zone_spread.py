@@ -4,8 +4,14 @@ With too few nodes, the disks of one node are assigned to several simulated zone
 such daemon is restarted with its node's real zone. The MDS then moves replicas out of zones that have several, adding
 each new replica before it drops the old one.
 
-Until all replicas have moved, the disks remain separate failure domains for restarts and drains. `Slot.target_zone` is
-the zone reported to the MDS, and `Slot.zone` changes only at the end.
+Until all replicas have moved, the disks remain separate failure domains for restarts and drains. A `Slot`, which
+stands for one disk and its daemon, therefore goes through three states:
+
+1. Its `zone` and `server` are made up, and it has no `target_zone`.
+2. Its `target_zone` is the node's real zone. The MDS sees that zone, while the operator still plans with `zone`.
+3. Its `zone` is the real one, its `server` is the node, and `target_zone` is empty again.
+
+`Slot.reported_domain` is the pair (zone, server) that the daemon reports to the MDS in its present state.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ A server calls the startup steps in this order: `open`, `connect`, `join`, `crea
 
 The *Raft host* runs all Raft groups of the disk, and owns their common write-ahead log. The *mark* is the file in which
 the disk remembers the newest version of the MDS's metadata, the MDS's time and the election timeout (see
-`disk.metadata_version`).
+`disk.metadata_version`). It also has a timestamp, `kept_ms`, that only advances. The MDS remembers it from heartbeats,
+and rejects a registration with a much lower one, because the disk has then been restored from an old copy.
 """
 
 from __future__ import annotations
@@ -211,6 +212,7 @@ class ReplicaDaemon:
         """Recover the write-ahead log and start every replica. Raises CurveError or OSError."""
         assert self.host is not None
         self.status = "loading the replicas"
+        # The slow reading is done in advance, because `load` must give the Raft host all groups without pausing.
         await copysets.preload()
         self.status = "replaying the log"
         await self.host.start()
@@ -311,8 +313,8 @@ class ReplicaDaemon:
         self.mark.pending_registrations += 1
         try:
             await self._register()
-            # Registration is where the MDS detects a disk that was restored from an old copy, by its old timestamp.
-            # After a rejection the count stays raised, so that the timestamp does not advance and hide that.
+            # `kept_ms` stands still while the count is above 0. After a rejection the count stays raised, so that the
+            # timestamp of a disk that was restored from an old copy cannot catch up and hide that.
             self.mark.pending_registrations -= 1
         except FailedPrecondition as error:
             self.failed(error)

@@ -7,10 +7,15 @@ A round reconciles every schedule once: `plan` decides, and this module reads an
 pass for the snapshots that no schedule manages any more (see `abandoned`). A companion class is the VolumeSnapshotClass
 that a schedule uses for the PVCs of Curve's other CSI driver.
 
+A run is one due time of a schedule, for which each selected PVC gets a VolumeSnapshot. A set is a group of block PVCs
+whose snapshots the driver takes at one instant. A backup is a VolumeSnapshot whose class has the parameter
+`type: backup`, so that its data is stored outside the cluster.
+
 Tenants create schedules and can change their VolumeSnapshots. Only administrators can change a VolumeSnapshotClass or a
 VolumeSnapshotContent (a *content*), the cluster-wide object that stands for a snapshot's data. With the policy Retain,
 a content outlives its VolumeSnapshot. A backup therefore expires in two steps: a round deletes the VolumeSnapshot and
-labels the content, and a sweep deletes the content with the data.
+labels the content, and a sweep deletes the content with the data. The sweep first checks the content itself, because
+the round has decided from objects that a tenant can influence.
 """
 
 from __future__ import annotations
@@ -111,6 +116,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
 
     This also deletes the data of backups that a schedule has expired. Raises the first error.
     """
+    # The contents are listed after the other objects; `abandoned.Observed` explains why that race is harmless.
     try:
         labels = {
             item.uid: sys.intern(item.metadata.labels.get(plan.LABEL_SCHEDULE, ""))

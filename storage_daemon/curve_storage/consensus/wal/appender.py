@@ -5,7 +5,12 @@ Appending performs no I/O. A *batch* holds everything that was appended since th
 calls `WalBatch.write`. It consists of *parts*, each of which is one contiguous write to one segment file.
 
 A record consists of a fixed header of HEADER_SIZE bytes, a variable `header` such as that of a command, and a payload.
-The records of each group are numbered by its *chain* counter, so that recovery notices a lost one. See `record`.
+The records of each group are numbered by its *chain* counter, so that recovery notices a lost one. Segment
+files are reused, so each record also carries its segment's random *salt*, which tells it from stale ones. See `record`.
+
+Segments are reclaimed oldest first. Each therefore begins with the state of every group, such as its term and vote, and
+old entries that a group still needs are moved or copied to the end of the WAL. The subclass in `relocation` does that.
+The methods of `LogAppender` are private because only its subclasses call them.
 """
 
 from __future__ import annotations

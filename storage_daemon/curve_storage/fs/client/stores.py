@@ -1,8 +1,9 @@
 """The clients of all object stores of a file system. They find the store of an object, and choose one for new data.
 
-A slice records the ID of the store to which its objects were written. A *drain* moves all objects of a store to another
-one, after which `StoreTable.resolve` leads from the old ID to the new store. Each store has a *marker* object that
-names the file system, so that a wrong or empty store is not mistaken for lost data.
+A *slice* is the record of one written range of a file. It has the ID of the store to which its objects were written,
+where 0 is the store with which the file system was created. A store is *open* until a *drain* begins to move all its
+objects to another one, its `target`. Afterwards `StoreTable.resolve` leads from the old ID to the new store. Each store
+has a *marker* object that names the file system, so that a wrong or empty store is not mistaken for lost data.
 
 The *store table* is the versioned list of a file system's stores. The *cold store*, if there is one, receives only
 files that have not changed for a long time. The other open stores are *writable*, and receive new data.
@@ -106,7 +107,8 @@ class StoreSet:
     def acknowledged_version(self) -> int:
         """The oldest version of the list of stores that an upload of this process may still be using.
 
-        The drain of a store waits for this version to advance.
+        The process reports it whenever it renews its session on the metaservers. A drain waits for it to advance,
+        because an upload that began with an older version may still add objects to the store that is being drained.
         """
         return min(self._upload_versions, default=self.table.version)
 
@@ -221,7 +223,8 @@ class StoreSet:
         """Choose a store for new objects, and return the result of `attempt`, which gets its ID and calls `put`.
 
         Stores are used in rotation. If one is full or unavailable, `attempt` is retried on the next. With `cold`, only
-        the cold store is used. The caller must have a session on the metaservers.
+        the cold store is used. The caller must have a session on the metaservers, through which a drain learns that it
+        must wait for this upload (see `acknowledged_version`).
 
         Raises:
             NoSpace: All stores are full.

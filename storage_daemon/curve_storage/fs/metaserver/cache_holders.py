@@ -13,8 +13,11 @@ and the *names* that lead to it separately. Every change invalidates the attribu
 invalidate the names. A mount waits for a thread if that thread has received a reply about the inode, but has not yet
 run to put it into the kernel's cache. The mount reports such inodes as *unfinished*.
 
-A mount with a *write lease* changes inodes locally, and answers its kernel without asking the leader. When the lease
-ends, the leader does not know what that kernel has cached, so the mount holds the lease's whole quota directory.
+A mount with a *write lease* changes inodes locally, and answers its kernel without asking the leader. It lists those
+changes in a *journal*, which it sends later in batches (`ReplayJournal`). When the lease ends, the leader does not know
+what that kernel has cached, so the mount holds the lease's whole quota directory.
+
+A mount is identified by its *session* number. It sets `header.cached` in a request if its kernel may cache the reply.
 """
 
 from __future__ import annotations
@@ -69,7 +72,8 @@ class _Change:
     def quota_dirs(self) -> dict[int, int]:
         """The quota directory of each changed inode that existed before the command and still does."""
         inodes = [decode_inode(value) for value in self._encoded.values() if value is not None]
-        # `change` counts the commands that have changed an inode, including the one that created it.
+        # `change` counts the commands that have changed an inode, including the one that created it. An inode that
+        # this command has created is left out, because no other mount can have cached it under an earlier lease.
         return {inode.ino: inode.quota_dir for inode in inodes if inode.change > 1}
 
 
@@ -206,6 +210,7 @@ class CacheHolders:
             sender = self._hold(session, change.inos if isinstance(command, ReplayJournal) else ())
             for quota_dir in outcome.ended_leases:
                 sender.quota_dirs[quota_dir] = sender.until
+                # Under this lease, its kernel may have cached the inodes again that were invalidated earlier.
                 sender.invalidated.clear()
             self.on_answered(header, command, decode_reply(cast("BaseCommand[Reply]", command), outcome.result))
         if isinstance(command, EndSession) and session in self._holders:

@@ -13,6 +13,12 @@ metadata is requested, so that a change by another mount in between is noticed.
 The other helpers are `RecentListings`, which repeats a directory's last listing and must forget it before this mount
 changes the directory, and `MovedDirectories`, which tells the kernel about directories that other mounts have moved.
 *Staged* writes are those that are still only on the node's disk, and `local_view` adds their effect to an inode.
+
+The kernel also caches the pages of files, and judges them by the size and mtime in replies. That is not always enough
+after another mount has written to an open file, so `invalidate_stale_pages` drops them before such a reply is sent.
+
+A mount that may have cached an inode delays the changes of other mounts until it has dropped it. `uncached=True` tells
+the metaserver that the kernel will not cache this reply, so that nobody waits on its account.
 """
 
 from __future__ import annotations
@@ -104,10 +110,11 @@ class FilesystemOperations(Operations):
         | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
     )  # fmt: skip
     run_eagerly = True
-    # Writes to an unavailable partition must not block the other partitions.
+    # A slab is a buffer for requests. Writes to an unavailable partition can hold them all, which must not block the
+    # other partitions.
     max_extra_slabs = 64
     expected_errnos = frozenset(errno.errorcode) - {errno.EIO}
-    # No request waits longer than this while the cluster is healthy.
+    # A signal cancels a request only after this many seconds. None waits longer while the cluster is healthy.
     interrupt_delay = LEASE_TTL + 5
 
     def __init__(
@@ -139,7 +146,10 @@ class FilesystemOperations(Operations):
         self.directories.on_forgotten(inode)
 
     def _entry(self, parent: int, name: bytes, inode: Inode, answer: KernelReply) -> bytes:
-        """Encode the FUSE reply for a name and its inode."""
+        """Encode the FUSE reply for a name and its inode.
+
+        `with_mapped_data` raises the block count of a file whose holes may have been filled through mmap(2).
+        """
         self.directories.on_sent(inode)
         if inode.is_directory:
             self._moved.parents[inode.ino] = parent
@@ -150,6 +160,7 @@ class FilesystemOperations(Operations):
 
     def _attributes(self, inode: Inode, answer: KernelReply, *, is_getattr: bool) -> bytes:
         self.directories.on_sent(inode)
+        # The kernel must ask again, because such a request is the chance to tell it the new location.
         if inode.is_directory and self._moved.may_have_moved(inode):
             answer.is_cacheable = False
         timeout = self._cache.cache_attributes(inode, answer, is_getattr=is_getattr)
@@ -327,6 +338,8 @@ class FilesystemOperations(Operations):
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         answer = self._cache.begin(request)
+        # This is false for a while after an invalidation, so that a mount that keeps changing the inode need not wait
+        # for this one each time.
         cached = self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not cached))
         if inode.is_directory:
@@ -474,6 +487,7 @@ class FilesystemOperations(Operations):
 
     async def release(self, request: Request, inode: int, handle: int) -> None:
         with self._files.using(inode) as file:
+            # The mutex ensures that exactly one release is the last, and that no new file lock overtakes it.
             async with file.releasing:
                 await self._locks.on_release(inode, handle)
                 await self._files.release(inode, handle)

@@ -12,6 +12,8 @@ in the same way.
 In that second case, a thread's lookup finds the moved directory, and the kernel fails to move it. `before_entry`
 remembers that in `_found`. When the thread's repeated call reaches the new parent, it does not hold the rename lock
 yet, and `_follow_child` looks the directory up from another process.
+
+A *thread* is the ID of the application thread on whose behalf the kernel has sent a request.
 """
 
 from __future__ import annotations
@@ -54,8 +56,9 @@ class MovedDirectories:
     async def before_entry(self, thread: int, directory: Inode) -> None:
         """Before a lookup is answered, detect whether the directory has moved, and help the kernel to relocate it.
 
-        If it has moved, the attributes of its new parent are invalidated. When the thread then requests that parent,
-        the mount looks up the new path first. Call this before `parents` is updated.
+        If it has moved, the attributes of its new parent are invalidated, so that a repeated call must ask the mount
+        about that parent. This gives the mount the chance to look up the new path first. Call this before `parents` is
+        updated.
         """
         await self._follow_child(thread, directory)
         if self._mount_point and self.parents.get(directory.ino, directory.parent) != directory.parent:
@@ -83,13 +86,16 @@ class MovedDirectories:
 
         A data process that has taken over the mount does not know what the kernel has cached, and assumes that it may.
         """
+        # A removed directory has no path, and neither the root nor a quota directory can be moved.
         is_movable = directory.links > 0 and directory.ino not in (ROOT_INO, directory.quota_dir)
         return bool(self._mount_point) and is_movable and self.parents.get(directory.ino) != directory.parent
 
     async def _follow(self, directory: Inode) -> None:
         """Make the kernel move a directory to its present path.
 
-        The wait is limited, because the call that needs the directory's attributes may hold a lock on that path.
+        The wait is limited, because the call that needs the directory's attributes may hold a lock on that path. The
+        limit, HOLD_SECONDS, is slightly more than the second for which a kernel caches a name. The lookup continues
+        after it.
         """
         if directory.ino not in self._lookups:
             self._lookups[directory.ino] = self._files.start(self._look_up(directory))

@@ -22,10 +22,11 @@ from curve_storage.untrusted import shell_word
 async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, for_backup: bool = False) -> None:
     """Raise SnapshotSpaceFull unless a quota directory may get another snapshot.
 
-    A directory that has just been deleted passes, and the capture then reports that. Raises CurveError if the
-    metaserver cannot be queried.
+    A directory that has just been deleted passes, because taking the snapshot then reports that. Raises CurveError if
+    the metaserver cannot be queried.
 
-    With `for_backup`, only a relaxed form of the first limit applies, because a backup deletes its snapshot again.
+    With `for_backup`, only the first limit applies, raised by the directory's size. A backup deletes its snapshot
+    again, so it is refused only if unfinished backups accumulate.
     """
     space = await metadata.query(quota_dir, GetSnapshotSpace(quota_dir), expected=(errno.ENOENT,))
     if (directory := space.directory) is None:
@@ -49,6 +50,10 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
     # Quotas may add up to more than the store holds, so the limit alone does not keep one PVC from filling it. What it
     # holds shows how much it overwrites. Expect another snapshot to hold as much again, but no more than the data that
     # no snapshot has yet. A large PVC that changes little can therefore still have snapshots.
+    #
+    # The whole total is compared with the room that is left, not only the increase. A PVC thus gets no more snapshots
+    # once they would hold more than now remains for everybody. For example, with 10 GiB held and 4 GiB that no snapshot
+    # has yet, the store must have room for 14 GiB.
     expected = space.held + min(space.held, space.unshared)
     if space.store_room is not None and expected > space.store_room:
         raise SnapshotSpaceFull(

@@ -1,8 +1,11 @@
 """Query the copysets for what a restored metadata backup lacks: facts, segments and file system partitions.
 
 A volume's *facts* are the copy of its records that a few copysets keep (see `volumes.facts`). A segment's chunks are
-spread over copysets, each of which reports its *part*. A segment is identified by the ID of its first chunk. A chunk
-has a *generation* if an earlier restore has allocated it again.
+spread over copysets, each of which reports its *part*. A segment is identified by the ID of its first chunk.
+
+If an earlier restore has skipped copysets and their data was given up, the chunks of the affected segments were
+allocated again with a higher *generation*. Should such a copyset return, the generation shows that its chunks are
+outdated.
 
 The result is a set of *traces* for each volume, from which `restore.volumes` and `restore.segments` derive its records.
 "The metadata" below means the records that were loaded from the backup. A segment in it is either *recorded*, as part
@@ -130,6 +133,7 @@ async def _add(tables: Tables, inventory: ClusterInventory, key: CopysetKey, rep
             traces.deleted = True
         else:
             traces.epoch = max(traces.epoch, epoch)
+    # A *cut* is the message in which the MDS has told the copyset a volume's list of snapshots.
     for volume, (version, sn) in reply.cuts.items():
         traces = inventory.volumes[volume]
         traces.cut_version = max(traces.cut_version, version)
@@ -152,8 +156,8 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
             # The record may predate the new allocation, and so name the wrong copysets.
             inventory.reallocated.add(segment_key)
 
-    # The parts of a freed segment are set aside in `freed`. If one turns out to have data, the record is wrong, and all
-    # of them move to `found`, so that the segment is examined again.
+    # A freed segment needs no new record, so its parts are set aside in `freed`. If one turns out to have data, the
+    # record cannot be trusted, and all of them move to `found`, so that the segment is examined again.
     if segment_key in tables.freed and first_chunk not in traces.found:
         traces.freed.setdefault(first_chunk, {})[key] = part
         if not part.written:
@@ -175,6 +179,7 @@ def _is_recorded(tables: Tables, part: SegmentPart, skipped: set[CopysetKey]) ->
     if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
         return False
     segment = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
+    # If it is not the volume's present segment at its position, it may be a *held* one, which only snapshots use.
     if segment is None or segment.first_chunk != part.first_chunk:
         if (held := tables.held.get(part.volume, {}).get(part.first_chunk)) is None:
             return False

@@ -15,6 +15,8 @@ Every step is idempotent, and a new leadership term starts again from step 1.
 A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `volumes.facts`). Its
 *traces* are all that the copysets report about it. A copyset or chunkserver is *skipped* if it does not answer and the
 administrator has chosen to continue without it. A *finding* is a record that an administrator must review.
+An administrator can also *abandon* a local pool that has lost a disk, which deletes it with its volumes, so that the
+restore need not wait for it. A volume's *epoch* is the number by which the copysets reject its earlier writers.
 
 The backup is older than the cluster, so the counters in it would issue IDs a second time. Two counters need the most
 care:
@@ -174,6 +176,7 @@ class RestoreProcedure:
         restored = await self._read_facts()
         # The counters come first, because restoring a volume can itself issue IDs for directories and generations.
         await self._raise_counters(restored)
+        # The backup may predate a rotation of the master keys, so it cannot tell which key was active last.
         await master_keys.forget_active_key(context.state)
         await self._raise_level()
         # All outdated paths are freed before any is assigned, because volumes may have exchanged their paths.
@@ -185,7 +188,8 @@ class RestoreProcedure:
     async def give_up_data(self, finding: FindingRecord, timeout: float) -> None:
         """Give up a volume's data in the copysets that a metadata restore skipped, by allocating empty chunks instead.
 
-        This is done when an administrator accepts the volume's `data_skipped` finding.
+        This is done when an administrator accepts the volume's `data_skipped` finding. To *announce* a segment is to
+        allocate its chunks in the copysets that its record names.
         """
         tables = self._context.tables
         async with self._context.locks.hold(finding.id):
@@ -207,7 +211,8 @@ class RestoreProcedure:
     async def _await_chunkservers(self) -> None:
         """Wait for chunkserver reports, and record the pools and copysets that they reveal.
 
-        This always takes the whole grace period, because the number of chunkservers is unknown.
+        The grace period is the time that a new leader gives the chunkservers to report. This always takes all of it,
+        because the number of chunkservers is unknown.
         """
         context = self._context
         self.status = "waiting for chunkservers to report"
@@ -422,6 +427,7 @@ class RestoreProcedure:
         copysets = {key for parts in traces.found.values() for key in parts}
         if self._has_skipped or is_ambiguous or traces.epoch > entry.epoch:
             entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
+            # A new epoch must reach every copyset that has a segment of the volume or of one of its snapshots.
             copysets.update(context.tables.copysets_with_layers(entry.id))
             context.on_event("volume_fenced", {"volume": entry.id, "epoch": entry.epoch})
         # Epoch 1 is the first, so it has no earlier writer to fence.

@@ -32,7 +32,8 @@ MAX_CHAIN = 32
 def _links(tables: Tables, entry: EntryRecord | None) -> Iterator[EntryRecord]:
     """Yield a volume once for each snapshot that it reads through, and then do the same for its source.
 
-    A rollback counts only once its snapshot is deleted, so that switching between snapshots makes no chain.
+    A rollback counts only once its snapshot is deleted, so that switching between snapshots makes no chain. A deleted
+    snapshot stays, marked as `hidden`, for as long as a volume reads through it.
     """
     while entry is not None:
         own = tables.snapshots.get(entry.id, {})
@@ -60,8 +61,8 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
 def may_grow(ledger: SpaceLedger, entry: EntryRecord) -> bool:
     """Return whether a clone may take the extra space that it needs to copy the data it shares (to be flattened).
 
-    Only deleted volumes are restricted. They are not charged their full size, so the copy must fit into its tenant's
-    limit for deleted volumes.
+    An existing volume is charged its full size already. A deleted one is not, so it may grow only while its tenant is
+    within the limit for deleted volumes. The size of the copy is not estimated.
     """
     totals = ledger.totals(entry.pool, tenant_of(entry.owner, entry.labels))
     # `kept` is what the tenant's deleted volumes store for snapshots and clones, and `limit` the sum of the snapshot
@@ -109,7 +110,8 @@ def check_disks(
             continue
         capacity, used = context.disk_usage(disk)
         # The clone must fit next to what other volumes have allocated, even if they have not written it yet. It must
-        # also fit into the free space, which snapshots and the trash reduce without counting as allocated.
+        # also fit into the free space, which snapshots and the trash reduce without counting as allocated. A successor
+        # is spared the second test, in which the data that it takes over would count against it.
         room = int(capacity * factor) - tables.allocated_on(disk)
         if not is_successor:
             room = min(room, int((capacity - used) * factor))

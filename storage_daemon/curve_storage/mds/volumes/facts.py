@@ -206,6 +206,9 @@ class FactRecorder:
     async def _attempt(self, volume: int, timeout: float, silent: set[CopysetKey], *, trust_etcd: bool = False) -> bool:
         """Send the facts unless they are recorded, and return whether they are now. Add failed homes to `silent`.
 
+        One home that has committed them is enough, because a restore asks all copysets. The result is also True if
+        there is nothing to record, because the volume or its pool is gone.
+
         The digest in etcd spares a new leader from sending the facts of all volumes. Only background work trusts it,
         because the previous leader may have sent other facts just before it crashed.
         """
@@ -234,6 +237,7 @@ class FactRecorder:
                 home = replace(home, copysets=homes, digest=b"")
                 await context.state.commit(home)
             # Versions start from the wall time in microseconds, so that they exceed those of metadata that was lost.
+            # `next_epoch(0)` is the wall time in seconds, and `floor` is the value from which the counter starts.
             version = await context.state.reserve(VERSION, floor=context.next_epoch(0) * 1_000_000)
             answers = await gather_all([self._send(key, volume, version, facts, timeout) for key in targets])
             silent.update(key for key, answered in zip(targets, answers, strict=True) if not answered)
@@ -288,7 +292,7 @@ class FactRecorder:
         """Delete the copies of a volume's metadata from the copysets, and block new ones while the caller deletes it.
 
         A copyset that is unavailable may be lost, so its copy is left for `run_once` to delete. Until then, the other
-        copysets remember the removal.
+        copysets remember the removal, so that a restore does not bring the volume back from that copy.
         """
         async with self._locks.hold(volume):
             is_done = await self._delete_facts(volume, timeout)
@@ -306,6 +310,7 @@ class FactRecorder:
         if (home := self._tables.homes.get(volume)) is None:
             return True
         available = [key for key in home.copysets if self._is_available(key)]
+        # Even with an empty list of chunks, this makes a copyset drop the facts and mark the volume as deleted.
         await gather_all([self._caller.delete(volume, key, [], timeout) for key in available])
         left = tuple(key for key in home.copysets if key in self._tables.copysets and key not in available)
         if not left:

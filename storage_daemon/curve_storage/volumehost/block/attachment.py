@@ -13,6 +13,10 @@ backend, there is only the socket.
 
 The saved *phase* goes from ATTACHING through ATTACHED to DETACHING. Only in ATTACHED is a data process replaced when it
 dies. A volume host that finds another phase removes the attachment.
+
+An attachment can become unusable in three ways. It is *fenced* if the storage rejects its I/O. It has *failed* if no
+data process can be started for it any more, and the inherited `_failure` then says why. It is *broken* if only the file
+system on the device has become read-only or has shut down.
 """
 
 from __future__ import annotations
@@ -262,6 +266,7 @@ class Attachment(SupervisedProcess):
         return device
 
     def _keeper_entry(self) -> KeeperEntry:
+        """Return what the keeper stores with the descriptor. `facts` are the negotiated FUSE parameters."""
         return KeeperEntry(
             facts=self._session_facts,
             volume_id=self.volume_id,
@@ -270,6 +275,7 @@ class Attachment(SupervisedProcess):
         )
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
+        """Return the number (generation) and the arguments of the next data process, and save that number."""
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
         state = self.state
         arguments = [
@@ -469,8 +475,9 @@ class Attachment(SupervisedProcess):
         processes = [self.process] if self.process is not None else await self._find_processes()
         for process in processes:
             await process.request_stop(timeout=STOP_TIMEOUT)
-        # The abort fails all pending requests, which also releases a process that is deadlocked on its own device. It
-        # happens although the keeper still has the descriptor, because the phase is no longer ATTACHED.
+        # Aborting the FUSE connection fails all pending requests, which also releases a process that is deadlocked on
+        # its own device. The keeper still has the descriptor (`kept`), but the connection counts as abandoned anyway,
+        # because no successor is started outside the phase ATTACHED.
         fuse_abort.abort_if_abandoned(
             self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=True
         )

@@ -5,6 +5,10 @@ is the oldest existing clone that is not in another namespace. There is only one
 
 For example, a user clones a PVC from a snapshot and deletes the original. The snapshot still keeps the original's data.
 Without a successor that data would count towards no PVC's limit on snapshots, and repeating this could fill the store.
+
+A clone is filled by restoring a snapshot into a new quota directory. Its *sources* are the directories that own the
+data which it shares, so a clone of a clone can have several. The keys (CLONE, source, clone) list the existing clones
+of each source. They are ordered by the clone's inode number, which stands for its age.
 """
 
 from __future__ import annotations
@@ -17,7 +21,10 @@ from curve_storage.fs.protocol.model import QuotaDirectory
 from curve_storage.telemetry.claims import claim_of
 
 _MAX_SOURCES: Final = 16
-"""How many sources a clone remembers. Its record is rewritten whenever one of its files grows."""
+"""How many sources a clone remembers: those with the highest inode numbers.
+
+The list must stay short, because the clone's record is rewritten whenever one of its files grows.
+"""
 _MAX_CANDIDATES: Final = 64
 """How many of a directory's oldest clones are examined to find its successor."""
 
@@ -68,7 +75,8 @@ def _successor_of(partition: Partition, ino: int) -> int:
     for key, _ in partition.scan_prefix(keys.key(keys.CLONE, ino), _MAX_CANDIDATES):
         _source, clone_ino = keys.unpack(key, 2)
         clone = partition.get_quota_dir(clone_ino)
-        # A clone that belongs to no PVC has no namespace, and qualifies too.
+        # One tenant must not be charged for the snapshots of another. A clone that belongs to no PVC has no namespace,
+        # and qualifies too.
         if clone is not None and _namespace_of(clone) in ("", _namespace_of(source)):
             return clone.ino
     return 0
