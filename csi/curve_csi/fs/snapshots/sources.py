@@ -128,10 +128,12 @@ class DirectorySources:
         copy = self._restore_backup if source.kind == "backup" else self._copy
         try:
             await copy(source, volume, size, class_parameters.file_limit(size), report)
-        # These are kinds of ResourceExhausted that must not be converted below.
+        # These two kinds of ResourceExhausted keep their meaning. Overloaded is temporary, so the call must be retried.
+        # SnapshotSpaceFull already reaches the provisioner as a final refusal (see `server.status_codes`).
         except (Overloaded, SnapshotSpaceFull):
             raise
-        # With the original status codes, the provisioner would keep trying even after the PVC is deleted.
+        # These would reach the provisioner as UNAVAILABLE, which means that the volume may yet appear. It would then
+        # keep trying even after the PVC is deleted.
         except (ResourceExhausted, Corruption) as error:
             raise FailedPrecondition(error.what, where=error.where, todo=error.todo) from error
 

@@ -54,8 +54,8 @@ class PayloadLoader:
             queue = queues.get(message.dst)
             if message.kind != APPEND:
                 if queue and message.kind == HEARTBEAT:
-                    # A heartbeat names the last entry that was sent. This one overtakes the queued entries, and the
-                    # follower would report them as lost.
+                    # A heartbeat's `index` is the last entry that was sent, and a follower that lacks it reports a
+                    # loss. This heartbeat overtakes the queued entries, so it carries 0, which names no entry.
                     message.index = 0
                 send_now.append(message)
             elif queue:
@@ -129,7 +129,8 @@ class PayloadLoader:
 
         `missing_parts` is a bit mask. The loss is harmless in two cases:
 
-        - The entry has been applied. It is then committed, so another member has it too.
+        - The entry has been applied. It is then committed, so another member has it too. The follower marks the missing
+          parts as bad. Unless a later entry replaces them, it fetches them from a peer, as it does any corrupt block.
         - Later entries in the log overwrite or delete all missing parts. An entry destroys a payload only when it is
           applied, so they were applied before a restart, which has set the applied index back to the checkpoint. They
           are therefore committed and cannot be truncated, although the leader does not know that yet.

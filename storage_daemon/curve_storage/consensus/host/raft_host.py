@@ -423,12 +423,18 @@ class RaftHost:
         return min(self.engine.due, self._peers.due(now), self._next_maintenance_at(2 * _MAINTENANCE_INTERVAL_SECONDS))
 
     def _run_maintenance(self, now: float) -> None:
+        """Free and prepare WAL space, start due checkpoints, clean up after Raft snapshots, and publish metrics."""
         engine = self.engine
+        # Recycle the WAL segments that no group needs any more, and start the checkpoints that will free further ones.
+        # The order does not matter, because `tick` counts only the segments that are still needed.
         self._checkpointer.release()
         self._checkpointer.tick(now)
+        # An empty batch proves to recovery that the last real one was synced, so damage to it is not taken for a tear.
         if not self.syncing and engine.log.mark_end_if_idle():
             self._submit()
         self._receiver.expire(now)
+        # The WAL keeps the entries that follow a sent snapshot, so that its receiver can catch up. Stop keeping them
+        # for receivers that have done so, have left, or take too long.
         self._sender.unpin(now)
         if engine.log.pool.needs_more_files() or (engine.log.stalled and not engine.log.pool.free):
             self._segments.prepare()
@@ -507,8 +513,9 @@ class RaftHost:
         if (
             self._inflight_requests >= self.config.max_queued_requests
             or self._inflight_bytes + size > self.config.max_queued_bytes
-            # `waiting_bytes` is the size of the group's unfinished proposals. While the WAL is full, still admit one,
-            # because a leader notices a hung disk only by an entry that does not become durable.
+            # `waiting_bytes` is the size of the group's unfinished proposals. A full WAL refuses proposals, except for
+            # one per group. The WAL may be full because the disk hangs and no segment can be prepared. A leader notices
+            # that, and hands over to another member, only if it has an entry that does not become durable.
             or (engine.log.stalled and replica.waiting_bytes > 0)
             # A group without a quorum keeps its uncommitted entries, and thereby old WAL segments. They must stay small
             # enough to be relocated, that is, rewritten at the end of the WAL, or the WAL could fill up.

@@ -19,10 +19,20 @@ The record types use the fields as follows:
 - CREATE and REMOVE add and delete a group. The header of CREATE is the initial membership.
 - RESTORE_BEGIN and RESTORE enclose a snapshot installation. They hold its index and term, and its membership as the
   header.
+
+The remaining types *relocate* entries. Segments are reclaimed oldest first, so a group that still needs a few old
+entries would keep all later segments in use. Those entries are therefore copied to the end of the WAL (see
+`relocation`):
+
 - COPY precedes the copies in each segment. `index` is the first copy that follows, and `term` is that of the preceding
   entry.
 - COPIED is a copy of an ENTRY that the group already has.
-- COPY_END makes the copies up to `index` replace the originals, which may then be discarded.
+- COPY_END makes the copies up to `index` replace the originals, which may then be discarded. Without it, as after a
+  crash, the copies have no effect.
+
+The word *position* has two unrelated meanings here. `RecordHeader.position` is the header's `index` field, which is
+usually a Raft log index. The position of `pack_position`, `segment_of` and `offset_of` is a record's address in the
+WAL.
 """
 
 from __future__ import annotations
@@ -78,7 +88,7 @@ class RecordHeader(NamedTuple):
     group: int
     term: int
     position: int
-    """The `index` field of the format. It is named differently because tuples have an `index` method."""
+    """The `index` field of the format, not an address. It is named differently because tuples have that method."""
     header_length: int
     payload_length: int
     data_crc: int

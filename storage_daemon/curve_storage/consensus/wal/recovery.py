@@ -391,6 +391,10 @@ class _Replay:
                 expected = live[number - 1].identity.sequence + 1
                 if sequence != expected:
                     self._record_damage(f"segments {expected}…{sequence - 1} are missing")
+            # If segments are missing after this one, `previous_end` is the end of the last of those, and so is wrong
+            # for this one. That can mark too many groups as corrupt, but hides no loss. If it is too high, the unused
+            # space is reported as damage. If it is too low, records are skipped, which their groups' chains reveal just
+            # as they reveal the records of the missing segments.
             known_end = None if is_newest else live[number + 1].previous_end
             self._replay_segment(segment, known_end, is_oldest=is_oldest, is_newest=is_newest)
         for group, log in result.groups.items():
@@ -494,7 +498,9 @@ class _Replay:
             return
         log = self._result.groups.get(record.group)
         if record.type == CREATE:
-            # If the group still exists, the REMOVE record of an earlier replica with the same ID has been lost.
+            # If the group still exists, the REMOVE record of an earlier replica with the same ID has been lost. The
+            # new replica's records may well be complete, but what REMOVE would have cleared, such as the old entries in
+            # `WalSegment.last`, is still there. Recovery does not sort that out, and has the replica rebuilt instead.
             is_duplicate = log is not None
             log = self._add_group(record.group)
             if is_duplicate:

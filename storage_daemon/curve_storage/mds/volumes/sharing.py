@@ -8,8 +8,11 @@ A node *acquires* the volume to become its owner. With *explicit* write ownershi
 writes. With *automatic* ownership, a write does that. An attachment is identified by the epoch at which it began, and
 is *opened* once its node has opened the volume with it.
 
-A new epoch resets two fields to 0: `generation`, which counts the opens for writing within an epoch, and
-`attach_epoch`, the epoch at which the holder's attachment began, where 0 stands for the current one.
+A new epoch resets two fields of the volume to 0. `generation` counts the opens for writing within an epoch.
+`attach_epoch` is for unshared volumes: if it is not 0, it is the epoch at which their only attachment began, and a
+client may still open the volume with any epoch since then. A shared volume records that beginning for each node in
+`SharedAttachment.epoch`, which other nodes' changes do not affect, and accepts no old epoch in an open. The reset
+ensures that no value remains from a time when the volume was not shared.
 
 The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
 `where` is the volume's path.

@@ -8,13 +8,17 @@ is dropped; the MDS repeats it if it is still needed.
 
 The *signature* of a replica is a tuple of its reported values, with which a change is detected cheaply. The *mark* is
 the newest version of the MDS's metadata that this disk has seen. It is stored and sent back, so that an MDS can detect
-that it runs on older metadata. Conversely, `kept_ms` reveals a disk that was rolled back (`disk.metadata_version`).
+that it runs on older metadata. Conversely, `kept_ms` is a counter on the disk that advances with time and never goes
+back. The MDS remembers it from heartbeats, so a disk that later registers with a much lower value must have been
+reverted to an older copy of itself (see `disk.metadata_version`).
 
 A copyset is a Raft *group*. `Copysets` lists the replicas on the disk:
 
 - `by_group` has those in service.
 - `damaged` has those that are permanently out of service. They are reported as corrupt.
-- `newer` has those whose files a newer release has written. They are left untouched, and serve no requests.
+- `newer` has those whose files a newer release has written. They serve no requests, and their files stay as they are
+  unless the MDS orders their removal. The Raft host runs them with a placeholder state machine, so they are among its
+  statuses and are reported as halted. One that the write-ahead log does not know is neither run nor reported.
 
 The *epoch* of a copyset is the version of its membership, and an order names the epoch for which the MDS has planned
 it.
@@ -221,6 +225,7 @@ class HeartbeatSender:
         """
         copysets = self._copysets
         changed = self._host.take_changed_statuses()
+        # These replicas were reported before, and have been removed from the disk since.
         gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.newer
         # Only a full heartbeat can tell the MDS that a replica is gone.
         full = self._want_full or bool(gone) or self._beats % self._full_every == 0
@@ -240,6 +245,7 @@ class HeartbeatSender:
                 # A replica is halted if it has stopped applying entries because the next one needs a newer version.
                 halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0
                 changed_reports.append(reports.report(status, unreached, halted_ms, behind, size))
+        # The statuses have covered `by_group` and `newer`. The Raft host does not run the replicas in `damaged`.
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
         changed_reports += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()

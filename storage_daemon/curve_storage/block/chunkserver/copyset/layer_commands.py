@@ -1,18 +1,23 @@
 """Encode and apply the Raft commands for snapshots, clones and the facts and keys of volumes.
 
 After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
-each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
-have a MessagePack payload, whose type is listed in `_TYPES`.
+each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The rest become
+zeros in the target, because they are zeros already or nothing can read them any more. The other commands have a
+MessagePack payload, whose type is listed in `_TYPES`.
+
+A chunk begins as one *ordinary file*. A snapshot freezes that file, and later writes go to sparse files on top of it.
+All of these files are the chunk's *layers* (see `layer_table`).
 
 The commands have these effects, which `wire.snapshots` and `wire.inventory` describe in detail:
 
 - CUT takes and deletes the snapshots of a volume. Each such command is a *cut*, and a version number orders them.
 - RELEASE ends the *hold* of a cut, which delays the replies to writes until all volumes of a group are cut.
 - SURVEY lists the chunks that were written before the volume's first cut, and whose ordinary file is therefore their
-  oldest layer. The leader decides this for all replicas, whose files differ because each frees emptied ones in its own
-  time. Only the first list counts.
+  oldest layer. Any other chunk is known to be empty, so its first write can create an ordinary file. Without the list,
+  every chunk must be assumed to have a frozen one, and that write needlessly goes to a sparse layer. The leader makes
+  the list for all replicas, which must choose the same file for a write, but free emptied files at different times.
 - CLONE creates chunks that read from a snapshot of other chunks, and FLATTEN marks them to get their own copy.
-- MOVE copies blocks between *layers*, the files that together hold a chunk and its snapshots (see `layer_table`).
+- MOVE copies blocks into a lower layer, to merge layers after a snapshot is deleted or to flatten a clone.
 - RETIRE discards the current contents of chunks after a rollback or a purge. Snapshots and clones keep theirs.
 - FACTS and KEY_RECORDS store copies of a volume's description and of its wrapped encryption key, which the MDS needs
   for a restore of its metadata.
@@ -99,10 +104,12 @@ def move_header(move: Move) -> bytes:
 def changed_blocks(op: int, header: bytes, payload: Buffer, chunk: int) -> int:
     """Return the mask of the blocks that a snapshot or clone command can overwrite or delete in a chunk's own file.
 
-    The chunk's own file is the ordinary one, as opposed to its layers. Only that file can hold the data of a write that
-    bypassed the write-ahead log, which `external_payloads` protects with this result.
+    The chunk's own file is the ordinary one. Only that file can hold the data of a write that bypassed the write-ahead
+    log, which `external_payloads` protects with this result.
     """
     if op == commands.MOVE:
+        # The target in the header is not binding. `LayerTable.move` determines it again, and may arrive at the ordinary
+        # file if a snapshot has been deleted since the command was proposed.
         moved, _, _, blocks, _ = _MOVE.unpack_from(header, commands.PREFIX.size)
         return to_mask(blocks) if moved == chunk else 0
     if op == commands.RETIRE and chunk in msgspec.msgpack.decode(payload, type=RetireRequest).chunks:
@@ -156,6 +163,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
             # A `VolumeRequest` is the payload of FLATTEN.
             layers.flatten(volume)
         case Survey() if cuts.older_chunks is None:
+            # Only the first list counts, because later writes have chosen their files by it.
             cuts.older_chunks = set(command.chunks)
     return None
 

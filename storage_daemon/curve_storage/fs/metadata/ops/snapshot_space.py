@@ -6,12 +6,16 @@ directory's tenant, which is usually a namespace (see `trash_shares`).
 
 A quota directory's `SpaceUsage` has these figures: `live` is what applications can read in its files, `shared` is the
 part of its own data that snapshots or clones refer to as well, and `borrowed` is the part that it reads from the source
-of which it is a clone. The store's *room* is its free space plus the space by which it can grow.
+of which it is a clone. `held` counts the slices of data that only snapshots refer to, and `snapshot_metadata` is the
+size of the snapshots' own records. `held_bytes` is the sum of those two, plus the part of `shared` that is known to be
+unreadable in the files. The reply's `held` is this sum. The store's *room* is its free space plus the space by which it
+can grow.
 
 The admission check refuses another snapshot in three cases, for which `describe` provides the figures:
 
 - `held` plus `inherited`, which is what snapshots hold of the clone's deleted sources, exceeds the directory's limit.
-- `held_by_deleted`, the total for the tenant's deleted directories, exceeds `deleted_limit`.
+- `held_by_deleted`, the total for the tenant's deleted directories, exceeds `deleted_limit`. That limit is left at
+  None, which skips the check, if the directory has no size or its own limit already covers the total.
 - `held + min(held, unshared)` exceeds `store_room`. The next snapshot is expected to hold as much again, but it can
   only come to hold the `unshared` data, to which no snapshot or clone refers yet.
 """
@@ -49,6 +53,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
         if tenant_of(each.ino, each) == tenant:
             usage = partition.space(each.ino)
             # `shared` counts too for a directory in the trash, because it becomes held when the directory is purged.
+            # `held_bytes` is not used here, because it already includes a part of `shared`.
             reply.held_by_deleted += usage.held + usage.shared + usage.snapshot_metadata
     # The tenant's limit is the sum of the limits of its existing directories, including this one. Computing it reads
     # every quota directory, and is unnecessary while this directory's limit alone is enough.

@@ -1,6 +1,11 @@
 """The types of the commands that mounts may not send, with which mypy checks that each of them is executed.
 
 Who may send a command is decided by its traits. `codec` checks that these types agree with them.
+
+- An `AdminCommand` is sent by an administrator without a session. Nothing detects a duplicate, so it is idempotent.
+- A `MaintenanceCommand` is sent in a maintenance session, which needs an administrator's token and detects duplicates.
+- `SnapshotCommand` is the part of `MaintenanceCommand` that concerns snapshots and restores. It has the same senders,
+  and is a type of its own only because a separate function executes it.
 """
 
 from __future__ import annotations
