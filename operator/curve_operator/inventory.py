@@ -4,6 +4,9 @@ Throughout this module, `namespace` is that of the Curve cluster and its CSI dri
 
 A diagnosis is what `curve doctor` and the dashboard derive their findings from. A *claim* is a PVC. The objects come
 from all namespaces, so tenants control many of them, and their values are checked or limited before use.
+
+A *migration* is a run of `kubectl curve migrate`, which replaces the PersistentVolume of a claim. A VolumeSnapshotClass
+belongs to one driver, and may name a *companion* class that schedules use for the claims of another driver.
 """
 
 from __future__ import annotations

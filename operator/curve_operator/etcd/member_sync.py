@@ -101,8 +101,9 @@ def sync_members(context: EtcdContext) -> MemberList:
     has_run = any(each.seen for each in membership.members) and is_annotation_applied
     if not membership.members or not (observed.status.pool_created or observed.workloads("etcd") or has_run):
         return _initial_members(context, membership)
-    # The list was rebuilt from the StatefulSets of a cluster that has never served. It may be incomplete, and allows no
-    # member to start without data, so etcd could never bootstrap.
+    # Without a pool or a cluster ID, the MDS has never served. If the stored list is missing too, `membership` was
+    # rebuilt from the StatefulSets. It may then be incomplete, and allows no member to start without data, so etcd
+    # could never bootstrap.
     if not (observed.status.pool_created or observed.cluster_id or member_list.load_stored(settings, observed)):
         membership = _resume_bootstrap(context, membership)
     if observed.etcd.known:
@@ -146,6 +147,7 @@ def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
 def _resume_bootstrap(context: EtcdContext, membership: MemberList) -> MemberList:
     """Return all initial etcd members if their bootstrap was interrupted, or else `membership` unchanged."""
     first = _initial_members(context, membership)
+    # Any other name shows that a member has been added or replaced, so the bootstrap is over.
     return first if set(membership.names) <= set(first.names) else membership
 
 
@@ -195,8 +197,8 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
         member = replace(member, start="")
     are_others_alive = all(context.is_alive(each) for each in membership.members if each is not member)
     needed = not are_others_alive or len(membership.voters) < context.settings.etcd.count
-    # A member keeps serving when only its kubelet has failed. It is then replaced like one that is down, but only if
-    # etcd can spare it.
+    # A member that responds without being alive has lost only its kubelet. It counts as down, and so is replaced in
+    # time, unless it is `needed`: another member is down or missing, and etcd cannot spare one that still votes.
     alive = context.is_alive(member) or (needed and member.name in view.statuses)
     # For a learner, the timeout runs until its promotion, even if it is alive.
     if (alive and member.votes) or not view.known:
@@ -261,6 +263,7 @@ def _has_lost_quorum(context: EtcdContext, membership: MemberList) -> bool:
     serves = view.known and all(kind != CORRUPT for _, kind in view.alarms)
     # An unfinished first bootstrap is not a loss. That of a recreated etcd is, so the administrator can try again.
     begun = bool(membership.origin) or any(each.start != "new" for each in membership.members)
+    # If a majority of the pods is ready, etcd may work although the operator cannot reach it.
     return begun and not serves and 2 * sum(map(context.is_ready, membership.voters)) <= len(membership.voters)
 
 

@@ -9,7 +9,8 @@ retried individually through `DataPath`. Writes keep their sequence numbers, so 
 request that succeeds at the first attempt needs neither a task nor a future.
 
 The caller queues requests with `start_read` and `start_write`, and then calls `submit`. A write batch that `submit`
-holds back is sent when its copyset has no more writes in flight, or at the next pass of the request watchdog.
+holds back is sent when its copyset has no more writes in flight, or at the next pass of the request watchdog, which
+checks the requests in flight four times a second. A `group` is the ID of a copyset's Raft group.
 """
 
 from __future__ import annotations
@@ -218,7 +219,12 @@ class BatchingDataPath(DataPath):
             self._individual_tasks.spawn(self._run_individually(batch, request, failure))
 
     async def _run_individually(self, batch: Batch, request: BatchedRequest, failure: FailedAttempt | None) -> None:
-        """Run one request of a failed or unsent batch on its own, with retries, and call its callback."""
+        """Run one request of a failed or unsent batch on its own, with retries, and call its callback.
+
+        The batch's `failure` counts as this request's first attempt, so it is handled like an error of its own: it is
+        retried or raised, depending on its kind. A batch of reads does not fail because one chunk was never written,
+        since the chunkserver returns zeros for that.
+        """
         group = batch.group
         writes = batch.kind == _WRITE
         sequence = self.sequence(group) if writes else None

@@ -226,7 +226,11 @@ class GroupLog:
         return bisect_right(self.runs, (index, _UNLIMITED)) - 1
 
     def reached(self, index: int, term: int) -> bool:
-        """Return whether the log has the entry with this index and term, or has been compacted past that index."""
+        """Return whether the log has the entry with this index and term, or has been compacted past that index.
+
+        This shows that a pending snapshot which ends there has nothing to add to the log. The term of a discarded
+        entry is unknown, but only committed entries are discarded, so it cannot differ from the snapshot's.
+        """
         return index < self.base_index or (index <= self.last_index and self.term_at(index) == term)
 
     def move(self, moves: list[EntryMove]) -> None:
@@ -248,8 +252,11 @@ class GroupLog:
         """
         last = first + len(copies) - 1
         if last < self.base_index:
-            # The entries between the copies and the base are gone, and the log cannot have a gap.
+            # The entries between the copies and the base are gone, and the log cannot have a gap. Ignoring the copies
+            # is safe: that gap could only be reclaimed once a checkpoint covered it, and with it these entries, or
+            # once a later relocation had copied all needed entries again.
             return
+        # In Raft, entries with the same index and term have the same predecessors, so checking the last is enough.
         if last > self.last_index or self.term_at(last) != copies[-1].term:
             raise Internal(
                 f"group {self.group}: the relocated copy of entry {last} matches no entry in the log", where="log"

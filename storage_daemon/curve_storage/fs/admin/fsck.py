@@ -13,6 +13,7 @@ file system. `repair_marker`, which recreates a missing one, is the only functio
 A slice has a *sequence number* (`seq`) within its file, or 0 if only snapshots still keep it. It records the store to
 which it was written, and the store table *resolves* that ID to the one that has the objects now, after any drains. A
 *referral* is an entry of the root directory, in partition 0, that leads to a quota directory in another partition.
+A slice is *shared* if snapshots or clones refer to its objects too. A record then counts those references.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ _MAX_CONCURRENT_READS: Final = 8
 MAX_REPAIR_SAMPLES: Final = 16
 """The number of mismatching objects after which `repair_marker` concludes that it has the wrong store."""
 _LISTED_PREFIX: Final = bytes(8) + b"object/"
-"""The key prefix, in the temporary database, of listed objects that no slice has referred to yet."""
+"""The key prefix, in the temporary database, of listed objects that no slice has referred to yet.
+
+The keys of a partition begin with its file system's ID, which is never 0, so the zeros keep the two kinds apart.
+"""
 _VISITED_PREFIX: Final = bytes(8) + b"visited/"
 """The key prefix of the shared slices that have been checked."""
 
@@ -152,6 +156,7 @@ async def open_check(
         async for page in dump.export_pages(metadata, metadata.filesystem_id):
             kv_store.write(dict(page))
             dump.check_headroom(kv_store)
+        # Read the store table after the export, so that it has every store that an exported slice names.
         stores.update((await metadata.query(ROOT_INO, GetStores())).stores)
         yield FilesystemCheck(kv_store, metadata, stores, read_data)
 
@@ -339,7 +344,7 @@ async def slice_exists(metadata: RemoteMetadataClient, ino: int, seq: int, file_
         found = await metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))
         await metadata.query(ino, ExportPage(view, None))
         return bool(found.pairs)
-    # Ask for the slices from this sequence number on. ESTALE means that the file no longer exists.
+    # Ask for the slices after `seq - 1`, so that this one comes first. ESTALE means that the file no longer exists.
     query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
     return (seq, file_slice) in (await metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 

@@ -3,6 +3,10 @@
 A function that is named after a message, such as `volume` or `pool`, builds that message. `beat`, `replicas` and `mark`
 go the other way, and read a heartbeat. Stored records come from `context.tables`, and what the latest heartbeats have
 reported from `context.monitor`.
+
+mds.proto describes each field. A volume's `held` bytes are those that it stores only for its snapshots, and `charged`
+is what it counts against its pool (see `view.ledger`). A disk's *scatter width* is the number of other disks with which
+it shares a copyset. A pool is *open* if new data may be placed in it.
 """
 
 from __future__ import annotations
@@ -118,6 +122,10 @@ def key_uses(context: MdsContext) -> pb.KeyUses:
     """Count the volumes, snapshots and file systems that need each master key of the keyring.
 
     An administrator removes keys that are reported as unused, so `doubt` says why the counts may be too low.
+
+    A master key *wraps* (encrypts) the data key of a volume or file system. One data key can need two master keys: the
+    present one, and the previous one, with which a restore of the metadata could bring it back. A key is `missing` if
+    the keyring lacks it, and `accepted_key` is the fingerprint of the one that etcd records as active.
     """
     keys = context.master_keys
     tables = context.tables
@@ -424,8 +432,9 @@ async def nodes(context: MdsContext, holdings: dict[str, NodeHoldings], silent: 
         node = reply.nodes.add(name=name, silent_ms=int(held.silent * 1000))
         for entry in held.volumes:
             shared = entry.shared.get(name)
-            # An exclusive attachment counts as opened if it is read-only, or if a writer has opened it in this epoch,
-            # which raises `generation` above 0. For any other, a device that the node may still have is stale.
+            # Each new epoch resets `generation` to 0, and a writer raises it by opening the volume. If that has not
+            # happened, any device that the node has for the volume is from an earlier epoch, and no longer works. A
+            # reader does not raise `generation`, so a read-only attachment always counts as opened.
             opened = shared.opened if shared else entry.read_only_attach or entry.generation > 0
             if held.silent >= silent or not opened:
                 by = shared.by if shared else entry.attached_by

@@ -6,6 +6,8 @@ of the views. A *suspect* is a copyset that may be unhealthy, and only suspects 
 A chunkserver is ONLINE, then UNSTABLE once it misses heartbeats, and OFFLINE when it has been silent for so long that
 its replicas must be rebuilt. An UNSTABLE one is neither `online` nor `offline` in its view. A replica is *halted* if it
 needs a newer version to continue. A copyset is *unestablished* until each initial member has reported its replica.
+It is *lagging* if it has learners, which are new members that do not vote yet, or voters that are behind. A `place` is
+the kind and the name of a pool, and replicas move only between daemons that have the same one.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         # A new MDS leader presumes silent chunkservers to be online for a while, but gives them no work.
         online=online is OnlineState.ONLINE and state is not None,
         offline=online is OnlineState.OFFLINE or record.admin == RETIRED,
+        # The replicas of a failed disk must move elsewhere, as if an administrator had drained it.
         draining=record.admin != READWRITE or disk is DiskState.ERROR,
         # An empty disk of a local pool may be the bare mount point of an unmounted disk. Data that is moved there would
         # disappear when that disk is mounted again.
@@ -133,6 +136,7 @@ def find_suspect_copysets(tables: Tables, monitor: ClusterMonitor, now: float) -
     # A member without a chunkserver record is missed by the loop above, and certainly is not healthy.
     for chunkserver_id in tables.copysets_of.keys() - tables.chunkservers.keys():
         result |= tables.copysets_of[chunkserver_id]
+    # Heartbeats can also name copysets that have no record.
     return result & tables.copysets.keys()
 
 

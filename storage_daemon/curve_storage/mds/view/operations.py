@@ -3,6 +3,9 @@
 Each copyset has at most one operation, with a deadline and the configuration epoch for which it was planned. Operations
 exist only in memory and are lost when the MDS leader changes. The new leader sees a running membership change in the
 report of the copyset's leader, and learns the result from the new epoch.
+
+The *epoch* of a copyset counts its completed membership changes, and is unrelated to the epochs of volumes. A step's
+`target` is the chunkserver that is added, removed or made leader. CHANGE_PEER replaces the member `old` with it.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ def evaluate(operation: Operation, report: LeaderReport) -> tuple[OperationDecis
 
     The result is checked first, because it counts however it came about. A report gives only the state of the latest
     membership change, and not which one that was. FAILED is therefore believed at once only if this operation has been
-    seen running, and otherwise after `MAX_REFUSALS` reports. This function keeps both counts in `operation`.
+    seen running, and otherwise after `MAX_REFUSALS` reports. It updates `seen_running` and `refused`.
     """
     step = operation.step
     voters = set(report.voters)
@@ -121,6 +124,7 @@ def evaluate(operation: Operation, report: LeaderReport) -> tuple[OperationDecis
         operation.refused += 1
         if operation.refused > MAX_REFUSALS:
             return OperationDecision.FAILED, report.change_error or "the copyset leader rejected the membership change"
+    # A change has completed without this step's result, so the step was planned for a membership that no longer exists.
     if report.epoch != operation.epoch:
         return OperationDecision.FAILED, "the membership was changed by another operation"
     return OperationDecision.ORDER, ""
@@ -143,6 +147,7 @@ class Operations:
     Attributes:
         transfer_timeout: Seconds allowed for a leader transfer.
         change_timeout: Seconds for which a membership change may make no progress.
+        by_target: The copysets with a running operation, by the `target` of its step.
         failed_attempts: For each copyset, how often each chunkserver has failed to join it since one last succeeded.
     """
 

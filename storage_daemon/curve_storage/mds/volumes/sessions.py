@@ -7,6 +7,8 @@ opened the volume.
 
 The *epoch* increases when the volume passes to another node or machine, and ends all earlier sessions. The *generation*
 increases within an epoch each time the volume is opened for writing, and ends only the sessions of earlier writers.
+It starts again at 0 in each epoch, so the two are compared as a pair. A session that has been ended in either way is
+*outdated*. That follows from the volume's record alone, so it cannot be renewed even if its own record still exists.
 """
 
 from __future__ import annotations
@@ -95,7 +97,7 @@ class Sessions:
             attempt=attempt,
         )
         old = [s for s in self._context.tables.sessions.get(entry.id, {}).values() if self._is_outdated(s, entry)]
-        # Any sessions that do not fit into this transaction expire later.
+        # The volume and the new session take two changes of the transaction. Old sessions that do not fit expire later.
         old = old[: MAX_CHANGES - 2]
         if write:
             await self._context.state.commit(entry, session, delete=old)
@@ -203,6 +205,7 @@ class Sessions:
         ]
         gone: list[SessionRecord] = []
         for session in late:
+            # Check again under the lock, because a renewal may have arrived while this loop was waiting.
             async with self._context.locks.hold(session.volume):
                 if self._deadlines.get(session.id, 0.0) <= self._context.clock.monotonic():
                     await self.close(session.volume, session.id)

@@ -11,16 +11,17 @@ change that content, which is one of these (see `curve_storage.model.standby_con
 
 A volume is marked as `Receiving` or `Reverting` before it is written to. The MDS changes a holder only for a request
 that names the previous one, and fences that one's writes. The recorded content therefore stays true whatever a
-*deposed* instance of this service, one that has lost its leadership, still does. It also survives a loss of etcd.
+*deposed* instance of this service, one that has lost its leadership, still does. It also survives a loss of etcd,
+because a restore of the metadata recovers the volumes' records from the chunkservers.
 
-A *member* is a volume's entry in the replication's record, and its UID identifies it at both sites. A volume is *held*
-while it is attached to the replication instead of a node, as all volumes of a standby are. *Diverged* snapshots keep
-the writes that a forced demotion has given up.
+A *member* is a volume's entry in the replication's record. Its UID identifies it at both sites, and its *key* is the
+name that the user gave it, such as that of its PVC. A volume is *held* while it is attached to the replication instead
+of a node, as all volumes of a standby are. *Diverged* snapshots keep the writes that a forced demotion has given up.
 
-A member has *left* when its volume is no longer replicated. At a standby, such a volume is *retained*: it becomes an
-ordinary volume, and the status lists it until a user deletes it. An *offer* is the upload in which the other site sends
-a point. Requests to the MDS are not fenced by the election, so `confirm_leadership` before one stops a deposed
-instance.
+A member is *active* until it has *left*, which means that its volume is no longer replicated. At a standby, such a
+volume is *retained*: it becomes an ordinary volume, and the status lists it until a user deletes it. An *offer* is the
+upload in which the other site sends a point, through a backup *store* that is not trusted. Requests to the MDS are not
+fenced by the election, so `confirm_leadership` before one stops a deposed instance.
 """
 
 from __future__ import annotations
@@ -102,6 +103,10 @@ class LocalVolumes:
         volumes: The members' volumes that are not deleted, by ID.
         points: The complete points.
         incomplete: At a standby, the newest point if snapshots of it are missing, for example with a lost volume.
+        diverged: The diverged snapshots of the members' volumes.
+
+    Args:
+        restored_ms: The time of the last restore of the metadata, as it was when `record` was loaded.
     """
 
     def __init__(self, context: TermContext, record: Record, restored_ms: int) -> None:
@@ -283,7 +288,8 @@ class LocalVolumes:
     async def take_from_nodes(self, point: PointId) -> None:
         """Attach the volumes to the replication for a demotion, and mark them as containing the recovery point `point`.
 
-        This fences the nodes to which `observe` has found them attached.
+        This fences the nodes to which `observe` has found them attached. The point's snapshots do not exist yet. The
+        caller takes them next, when nothing can write any more, so that the point contains every write.
         """
         for member in self.record.active.values():
             if self.volumes[member.volume_id].shared:
@@ -341,6 +347,7 @@ class LocalVolumes:
 
     async def delete_points(self, points: Collection[PointId]) -> None:
         """Delete the snapshots of these recovery points, and the replication's snapshots that belong to no point."""
+        # A group of snapshots is identified by the name with which it was taken.
         kept = {self.snapshot_name(each) for each in self.all_points if each not in points}
         for group in sorted({each.group for each in self._snapshots} - kept):
             await self._delete_group(group)
@@ -422,6 +429,7 @@ class LocalVolumes:
         content = AtPoint(point.label.id) if point else Empty()
         if self.content(member) == content:
             return
+        # A snapshot that an interrupted revert has left would keep every block that is overwritten below.
         await self.delete_stray_snapshots()
         async with self.open_for_writing(member, Reverting(secrets.token_hex(4))) as volume:
             snapshot = point.snapshots[member.uid] if point else None
@@ -519,6 +527,7 @@ class LocalVolumes:
 
     async def _delete_empty(self, volume: Volume) -> None:
         await self._release(volume)
+        # The volume has no data for the trash to keep. Without `keep_snapshots`, any snapshot would block the deletion.
         request = mds_pb2.DeleteVolumeRequest(volume=VolumeRef(id=volume.id), force=True, keep_snapshots=True)
         await self._mds.namespace.DeleteVolume(request)
         del self.volumes[volume.id]

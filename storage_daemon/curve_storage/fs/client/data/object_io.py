@@ -12,6 +12,11 @@ is a hole. A mount may record a change in its local write-behind *journal*, and 
 A coroutine may be started here without an asyncio task (see `aio.eager`). It calls `eager.ensure_task` before it uses a
 store, because timeouts need a task.
 
+A file system can have several stores, so an upload is retried at two levels. If only one store is writable, a failed
+object raises Unavailable, and the `_with_retries` around `_put` repeats that object. Otherwise `StoreSet.put` raises
+another error, which passes through that loop, and `StoreSet.upload` starts the whole slice again in the next store.
+`_upload` repeats that if no store is available.
+
 Prefetching guesses, so it has a *budget* of bytes. Each prefetch spends its size, and reading the slice earns that back
 with a bonus. Prefetching therefore stops by itself when its downloads go unused.
 """
@@ -166,7 +171,10 @@ class SliceStore:
         return min(self._uncommitted, default=self._count + 1)
 
     def allocate(self, store: int, compaction: int = 0) -> SliceObjects:
-        """Return the identity of a new slice's objects, which count as uncommitted until `release` or `delete`."""
+        """Return the identity of a new slice's objects, which count as uncommitted until `release` or `delete`.
+
+        `compaction` is 0 unless the maintenance worker is rewriting older slices (see `SliceObjects`).
+        """
         self._count += 1
         self._uncommitted.add(self._count)
         return SliceObjects(self._session, self._count, compaction=compaction, store=store)
