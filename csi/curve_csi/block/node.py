@@ -13,6 +13,10 @@ MDS, including the epoch. `trim_gate` keeps the background fstrim away from a st
 
 The *epoch* is a number that the MDS raises when it attaches the volume to another node. `devices` keeps each published
 raw block device open, so that a pod cannot free its number and then reach another volume that gets that number.
+
+An unmounted staging path is removed, even if it is created again at once. That makes the kernel drop the copies of the
+mount in other mount namespaces, which would keep the device busy. An error is *final* if its gRPC code tells the
+kubelet that the call has left nothing behind to clean up.
 """
 
 from __future__ import annotations

@@ -200,6 +200,8 @@ def choose_source(
         if entry and entry.state not in ("Bound", "Unsupported", "Missing"):
             reason = entry.message or "its backup has not been found yet"
             raise FailedPrecondition(f"the PVC cannot get its data from {replication}: {reason}")
+    # No replication has claimed the PVC, but it was marked while it waited at a standby. The mark outlives the
+    # CurveReplication, so deleting that or changing its selector does not give the PVC an empty volume.
     if _has_waited(claim):
         raise FailedPrecondition(
             "the PVC has waited for replicated data, but no CurveReplication has any for it",
@@ -234,7 +236,11 @@ def find_standby_of(resources: Sequence[CurveReplication], csi_id: str) -> str:
 
 
 def list_outdated_volumes(resources: Sequence[CurveReplication]) -> set[str]:
-    """Return the paths of the block volumes whose PVCs the other site has replaced or deleted."""
+    """Return the paths of the block volumes whose PVCs the other site has replaced or deleted.
+
+    Such a volume has left the replication and is only retained, while this site's PVC is still bound to it. The driver
+    refuses to attach it, because pods would start on outdated data.
+    """
     return {
         path
         for status in map(status_of, resources)
@@ -330,9 +336,10 @@ def assess_claims(
         entry = entry.model_copy(update={"bound_to": bound_volume(observed.claims.get(name))})
         last = earlier.get(name)
         if not entry.bound_to:
-            # The PVC was deleted at the serving primary if it was bound in the previous round, or had been dropped by
-            # then. With the reclaim policy Retain its volume still exists, and the service keeps listing it if it was
-            # the last one. It must not be offered to a new PVC.
+            # A PVC that is deleted at the serving primary gets no entry, so that its volume is not offered to a new PVC
+            # of that name. With the reclaim policy Retain the volume still exists, and the service keeps listing it if
+            # the replication has no other. `last` is Bound in the first round after the deletion, and None in all later
+            # ones, because the entry has been dropped. A volume that still waits for its PVC is Reserved instead.
             is_deleted = is_primary and before.is_serving and (last is None or last.state == "Bound")
             if is_deleted and replica and replica.had_claim:
                 continue
@@ -408,15 +415,18 @@ def _assess_unbound(
             return None
         return _with_state(entry, "Missing", f"no data has arrived for it. For an empty volume, {_OPT_OUT}")
     if replica and (volume := replica.persistent_volume):
+        # The PVC is gone, but its PersistentVolume must go too before another PVC can get the replica volume.
         if not is_serving:
             return _with_state(entry, "Releasing", f"its PersistentVolume {volume.name} still exists")
         # The PVC has been deleted at the serving primary. In any other case, the provisioner has just created the
         # PersistentVolume, and the PVC is about to be bound.
         if volume.status.phase in ("Released", "Failed") or (last and last.state == "Bound"):
             return None
-    # A shared PVC that this site was serving has been deleted here.
+    # A shared PVC that this site was serving has been deleted here. `last` is tested as in `assess_claims`. A new
+    # resource has no previous entries, so there a missing one proves no deletion.
     if _is_own(entry, observed.cluster) and is_serving and before.role and (last is None or last.state == "Bound"):
         return None
+    # The annotation may have been copied from the primary, so it must not discard the data. See `choose_source`.
     if claim and is_exempt(claim) and not is_serving:
         return _with_state(entry, "Conflict", f"it would get an empty volume. Remove its annotation {AWAITS_DATA}")
     if claim and (problem := _check_pending(claim, entry, replica, observed)):
@@ -475,11 +485,13 @@ def _assess_bound_at_primary(entry: ClaimStatus, observed: Observed, last: Claim
     if path := observed.find_directory(entry.name):
         # The backup from which the volume was restored stands in for it until it has a backup of its own.
         origin = last.backup if last and last.state == "Reserved" and not is_exempt(claim) else ""
+        # In later rounds the PVC is no longer Reserved, and the origin is carried over from the description.
         if entry.shared and _is_source(entry, observed):
             origin = entry.shared.origin
         return bound.model_copy(update={"shared": SharedSource(cluster=observed.cluster, path=path, origin=origin)})
     if is_exempt(claim):
         return None
+    # The PVC's volume cannot be replicated. That is a conflict if other data is waiting for this name.
     if entry.volume or entry.shared:
         return _compare_with_source(entry, observed)
     return _with_state(bound, "Unsupported", f"this cluster cannot replicate its volume. To leave it out, {_OPT_OUT}")

@@ -96,7 +96,8 @@ class Reconciler:
             namespaces: The namespaces of all replicated PVCs, in which no failover drill may run.
         """
         before = claims.status_of(resource)
-        # The request may have been written long ago, while no controller was running.
+        # The request may have been written long ago, while no controller was running. It is therefore dated from the
+        # last change of the resource, so that it can expire instead of changing the role by surprise.
         if (request := before.request) and request.state == "New" and not request.started:
             before = _with_request(before, request, started=resources.find_last_change(resource))
         try:
@@ -286,6 +287,7 @@ class Reconciler:
         for entry in status.claims:
             claim = observed.claims.get(entry.name)
             if claim and not entry.bound_to:
+                # The guard never gives a marked PVC an empty volume, even if the CurveReplication is deleted.
                 await resources.mark_waiting(self._kube, claim)
             replica = observed.replicas.get(entry.name)
             volume = replica.persistent_volume if replica and entry.state == "Releasing" else None
@@ -325,7 +327,11 @@ class Reconciler:
     async def _advance(
         self, spec: ReplicationSpec, site: pb.Replication, status: SiteStatus, request: Request, observed: Observed
     ) -> SiteStatus:
-        """Take the next step of a running request."""
+        """Take the next step of a running request.
+
+        A round calls this once, and does not wait. `requests.decide` says whether to wait, finish, fail or act. Acting
+        can take several rounds, because a demotion stays in Preparing until its backups are complete.
+        """
         if request.state == "New" and not requests.has_expired(request, site, self._clock.wall()):
             # The service forces a change only for its current token, and then replaces the token. It is stored in this
             # round and used in a later one, so that a repeated step cannot force anything twice.
@@ -380,6 +386,7 @@ class Reconciler:
     ) -> backups_pb2.Backup:
         """Start or find a demotion's backup of a shared PVC. Raises FailedPrecondition if it has failed."""
         rpc = self._backend.backups.rpc
+        # An earlier round has started the backup, and has stored its ID in the request.
         if name in request.backups:
             backup: backups_pb2.Backup = await rpc.Get(backups_pb2.BackupRef(backup=request.backups[name]))
         else:

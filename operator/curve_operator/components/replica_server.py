@@ -6,6 +6,9 @@ different failure domains, so only one domain is restarted at a time, and only w
 A failure domain is the disks of one node in one zone. A daemon reports a zone and a *server* name to the MDS. The
 server is normally its node, but a cluster with too few nodes divides each node's disks among simulated zones and
 servers. A daemon on a PVC has no fixed node, and is a server of its own.
+
+A *local pool* keeps a single replica on one node. Its disks share no copyset with others, so their state never holds up
+a restart. A slot's `target_zone` is the real zone to which it is moving from a simulated one.
 """
 
 from __future__ import annotations
@@ -169,9 +172,10 @@ class ReplicaServers:
     def _scheduling(self, slot: Slot) -> tuple[PodOptions, dict[str, Any]]:
         """Return the pod options and the affinity that keep a daemon's pod in its failure domain."""
         affinity = manifests.affinity(self.settings, self.component, self.pods, slot.node)
+        # A daemon with a disk on a node is pinned to that node, which is all that its failure domain needs.
         if not slot.disk.claim:
             return self.pods, affinity
-        # The spec has given the daemon a zone. Otherwise its zone is named after itself.
+        # The spec has given this daemon on a PVC a zone. Without one, `slot.zone` is the daemon's own name.
         if slot.zone != slot.name:
             return replace(self.pods, node_selector={**self.pods.node_selector, ZONE_LABEL: slot.zone}), affinity
         # The daemon is its own zone, so any other one in its pool may hold a replica of the same data.
@@ -197,9 +201,10 @@ class ReplicaServers:
         observed = context.observed
         leaving = [self.removed_workload(context, plan, item) for item in removed]
         ready = context.count_ready([slot.name for slot in slots])
-        # An unready daemon is normally updated at once, since the new settings may be the fix. But its replicas may
-        # still work, so doing that in several failure domains could stop two replicas of a copyset. In that case, the
-        # daemons that still send heartbeats are passed as `serving`, which makes them restart one domain at a time.
+        # `plan_rollout` restarts an unready daemon without waiting for the gate, since the new settings may be the fix.
+        # But an unready daemon that still sends heartbeats may have working replicas, and restarting such daemons in
+        # several failure domains at once could stop two replicas of a copyset. If several domains have unready daemons,
+        # these are therefore passed as `serving`, which restarts them one domain at a time.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
         several = len({domains[name] for name in domains if not context.count_ready([name])}) > 1

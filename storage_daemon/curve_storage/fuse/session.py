@@ -305,7 +305,8 @@ class FuseSession:
     def is_takeover_complete(self) -> bool:
         """Whether all requests that a previous process left unanswered have been answered.
 
-        The kernel resends those first, so the set is complete once a new request arrives.
+        The kernel resends those first, so the set is complete once a new request arrives. Until then a mount may repeat
+        commands of that process, and the metaservers must keep their replies.
         """
         return self._seen_new_request and not self._pending_resent
 
@@ -324,6 +325,7 @@ class FuseSession:
     def _on_readable(self) -> None:
         self._read_requests()
         self._is_concurrent = len(self._inflight) > 1
+        # The fast path only queues reads and writes, so that those of one batch are sent together.
         self._ops.submit()
         if self._inherited and not self._paused:
             self._loop.call_soon(self._continue_inherited)
@@ -345,9 +347,12 @@ class FuseSession:
     def _is_awaited(self, fuse_request_id: int) -> bool:
         """Return whether the kernel still waits for the reply to a request that an earlier process has read.
 
-        Running a request that was already answered could undo a later write. The test is an EAGAIN reply to an
-        INTERRUPT for the request, which the kernel rejects with ENOENT if it does not know the request, and with EINVAL
-        if the request was not interrupted. Otherwise it sends the INTERRUPT again, which this process needs anyway.
+        Running a request that was already answered could undo a later write. FUSE has no query for this, so the test is
+        an EAGAIN reply to an INTERRUPT for the request, which leaves the request itself unanswered. The results are:
+
+        - ENOENT: the kernel does not know the request, so it is not awaited.
+        - EINVAL: the request is awaited, and was not interrupted.
+        - Success: it is awaited and was interrupted. The kernel sends the INTERRUPT again, which this process needs.
         """
         try:
             os.write(self._fd, _out_header(_OUT_HEADER_SIZE, -errno.EAGAIN, fuse_request_id | abi.INTERRUPT_BIT))
@@ -356,7 +361,10 @@ class FuseSession:
         return True
 
     def _grow_if_starved(self, pause: int) -> None:
-        """Add a request buffer if reading is still paused, and no write has finished since pause number `pause`."""
+        """Add a request buffer if reading is still paused, and no write has finished since pause number `pause`.
+
+        Blocked writes may hold all buffers for a long time, and would keep all other requests out meanwhile.
+        """
         if self._paused and pause == self._pauses:
             self._pool.grow()
             self._resume_reading()

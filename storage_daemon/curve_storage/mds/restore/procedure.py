@@ -195,9 +195,9 @@ class RestoreProcedure:
         async with self._context.locks.hold(finding.id):
             every = chain(tables.segments_of(finding.id).values(), tables.held_segments(finding.id))
             segments = [each for each in every if each.first_chunk in finding.segments]
-            # A *retired* segment is one that another has replaced at the same index. It is allocated without a
-            # generation, because the next restore would otherwise take it for the newer of the two; see
-            # `SegmentLayout._assign`.
+            # A *held* segment is one that a rollback has replaced at the same index, and that is kept for snapshots. It
+            # is *retired* once the copysets have discarded its other data. It is then allocated without a generation,
+            # because the next restore would otherwise take it for the newer of the two; see `SegmentLayout._assign`.
             retired = {first for first, held in tables.held.get(finding.id, {}).items() if held.retired}
             await self._allocations.announce(finding.id, [s for s in segments if s.first_chunk in retired], timeout)
             segments = [each for each in segments if each.first_chunk not in retired]
@@ -325,6 +325,7 @@ class RestoreProcedure:
 
     async def _raise_level(self) -> None:
         """Raise the restored feature level to the one that the copysets have already reached."""
+        # `LEVEL` is the highest one that this version of the MDS supports.
         level = min(LEVEL, self._inventory.level)
         if level > self._context.tables.level:
             await self._context.state.commit(LevelRecord(level=level))
@@ -377,6 +378,7 @@ class RestoreProcedure:
                 restored[volume].path = ""
             entry = tables.entries.get(volume)
             if entry is not None and entry.parent != TRASH_ID and tables.path(entry) != restored[volume].path:
+                # The temporary name frees the old path, and `_restore_volume` assigns the final one.
                 moved.append(replace(entry, parent=ROOT_ID, name=f".restoring-{volume}"))
         await self._context.state.commit_in_batches(moved)
 
@@ -386,6 +388,8 @@ class RestoreProcedure:
         traces = self._inventory.volumes[facts.entry.id]
         facts.entry = await self._update_from_traces(facts.entry, traces)
 
+        # The layout decides, for each segment index, which allocations in the copysets belong to the volume and its
+        # snapshots. It only collects the records to store and to delete, which `_store_volume` commits.
         unreached = self._inventory.unreached if self._has_skipped else None
         layout = SegmentLayout(tables, facts, traces, unreached, self._restored_serial())
         async for index in cooperatively(layout.indices(), 50):
@@ -439,7 +443,8 @@ class RestoreProcedure:
     def _rebuild_home(self, volume: int, traces: VolumeTraces) -> HomeRecord:
         """Return the record of the copysets that have a volume's facts, including those that the inventory shows."""
         home = self._context.tables.homes.get(volume, HomeRecord(volume=volume))
-        # If the backup knows of newer facts than were found, a skipped copyset may still have them.
+        # If the backup knows of newer facts than were found, a skipped copyset may still have them. The backup's
+        # version then stays, so that `volumes.latest_facts` keeps preferring the backup to the older facts.
         if traces.version >= home.version or not self._has_skipped:
             home = replace(home, version=traces.version, digest=digest_of(traces.facts))
         return replace(home, copysets=tuple(dict.fromkeys((*home.copysets, *sorted(traces.homes)))))

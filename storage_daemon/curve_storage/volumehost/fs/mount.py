@@ -91,9 +91,11 @@ class FileMount(SupervisedProcess):
 
     @property
     def _source(self) -> str:
+        """The source field in mountinfo, which identifies this mount and its bind mounts wherever they are."""
         return f"curve:{self.state.filesystem}:{self.state.name}"
 
     def condition(self) -> tuple[Health, str]:
+        # Unlike a lost FUSE connection, this is reported by a data process that is still running.
         if lost := self.report.lost:
             return (
                 Health.FENCED,
@@ -178,6 +180,7 @@ class FileMount(SupervisedProcess):
         await self._remove()
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
+        """Return the number (generation) and the arguments of the next data process, and save that number."""
         self._save(generation=self.state.generation + 1, takeovers=self.state.takeovers + after_death)
         state = self.state
         cache = self._config.file_cache
@@ -205,7 +208,8 @@ class FileMount(SupervisedProcess):
             process.kill()
             await process.wait_or_kill(STOP_TIMEOUT)
         self._retain_cache()
-        # The mount's directory stays until it is unmounted, but no process will send these writes.
+        # These directories hold the unsent changes of metadata and of file contents. No process will send them now, so
+        # their space is freed at once. The rest of the mount's directory stays until it is unmounted.
         for part in ("journals", "staged"):
             await asyncio.to_thread(shutil.rmtree, self._directory / part, ignore_errors=True)
         self._failure = (

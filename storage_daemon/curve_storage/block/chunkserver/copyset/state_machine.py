@@ -253,6 +253,7 @@ class Copyset:
             changed[write.file] = applied
             if recent is not None:
                 recent.record(write.file, write.offset, len(write.data))
+            # Chunk files are preallocated, so only a write to a sparse layer needs the check for space.
             chunk = for_write(write.file, write.volume, write.sn)
             if (
                 chunk is None
@@ -306,6 +307,8 @@ class Copyset:
         for done, change in enumerate(changes):
             if not self._try_write(chunk_id, change):
                 self.deferred.drop(chunk_id, done)
+                # The changes that were just written may have made blocks readable again that later ones still have to
+                # replace.
                 for waiting in changes[done:]:
                     self._mark_outdated(chunk_id, waiting)
                 return False
@@ -324,7 +327,8 @@ class Copyset:
         # This replica never received the data of the write, so it must fetch the blocks from a peer.
         if change.is_unknown:
             chunk.mark_corrupted(change.blocks)
-            # Unlike other writes, this leaves the blocks bad, so a running repair would install their old contents.
+            # Unlike other writes, this leaves the blocks bad, so a running repair would install their old contents. The
+            # counter makes it discard what it has fetched.
             self.chunks.replacements += 1
             return True
         if change.data is not None:
@@ -438,6 +442,7 @@ class Copyset:
             self.writers.fence(volume, epoch)
             return fenced_error(volume, known) if epoch < known else None
         if op == commands.DELETE_VOLUME:
+            # `expired` lists volumes that were deleted so long ago that the writer table may forget them.
             volume, chunk_ids, expired = commands.parse_delete_volume(header, payload)
             if self.layers.has_dependents(volume):
                 return FailedPrecondition(
@@ -446,6 +451,7 @@ class Copyset:
                     todo="Flatten or delete its clones",
                 )
             self.layers.delete_volume(self, volume)
+            # The request must not be able to delete another volume's chunk, or a layer, which the layer table manages.
             is_foreign = self.allocations.is_foreign
             self.delete_files([chunk for chunk in chunk_ids if not (is_layer(chunk) or is_foreign(chunk, volume))])
             self.writers.delete(volume, expired)
@@ -513,10 +519,11 @@ class Copyset:
             # The service has set the range of a DELETE to the whole chunk.
             self.allocations.mark_restored(meta.chunk, meta.offset, meta.length)
         if op == commands.WRITE:
-            # If the entry has checksums here, its data was written to the chunk file when it was appended.
+            # If `payloads` has checksums for this entry, its data was written to the chunk file when it was appended.
             if self.payloads.placed and (checksums := self.payloads.checksums(meta.chunk, index, term)):
                 self._apply_external(meta, checksums)
                 self.payloads.on_applied(meta.chunk, index, term)
+            # A WRITE without data had an external payload, of which this replica has lost track.
             elif not payload:
                 raise Corruption(
                     f"cannot apply entry {index}: no chunk file is known to have its external payload",
@@ -541,11 +548,15 @@ class Copyset:
         return None
 
     def _apply_external(self, meta: ChunkMeta, checksums: bytes) -> None:
-        """Make the blocks of a write visible whose payload is already in the chunk's file."""
+        """Make the blocks of a write visible whose payload is already in the chunk's file.
+
+        That only takes storing their checksums. The queued writes go first, because they precede this one in the log.
+        """
         self.flush_applied()
         chunk = self.chunks.for_write(meta.chunk, meta.volume, meta.sn)
         if chunk is None:
-            # This is a replay on a full disk, and a later entry had already deleted the file.
+            # This is a replay on a full disk, and a later entry had already deleted the file. The payload went with it,
+            # so the write is deferred as one whose contents are unknown.
             self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, meta.offset, meta.length, b""))
             return
         self.changes.record(meta.chunk, self.applied + 1, meta.offset, meta.length)
@@ -764,6 +775,8 @@ class Copyset:
             if self.has_deferred_writes:
                 self.retry_deferred()
             meta = self.describe()
+            # A repair changes files without a log entry, so an unchanged index alone does not make a checkpoint
+            # needless.
             if meta.index == self._durable and not self.chunks.has_dirty and not self._meta_corrupt:
                 return self._durable
             self._reserve_deferred(meta)

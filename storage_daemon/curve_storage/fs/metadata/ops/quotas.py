@@ -4,8 +4,11 @@
 `gc` removes the contents of a deleted one.
 
 Partition 0 has the root directory, but a quota directory can be in any partition. If it is in another one, the root has
-only a *referral* to that partition (see `referrals`), and the client repeats its request there. The usage of a quota
-directory also counts towards the quota of the file system, unless the directory is in the trash.
+only a *referral* to that partition (see `referrals`), and the client repeats its request there. Each other partition
+has an invisible root of its own, also with the number `ROOT_INO`, so the same code runs in all of them.
+
+The usage of a quota directory also counts towards the quota of the file system (`partition.state.usage`), unless the
+directory is in the trash. The root is in no quota directory, so a charge to it changes only that total.
 
 *Usage* is what counts towards a quota. *Space* is all that a directory keeps in storage, including the data in its
 trash and snapshots. A mount with a write *lease* changes a directory locally and sends the changes later.
@@ -58,9 +61,10 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
     mode = stat.S_IFDIR | stat.S_IMODE(request.mode & 0xFFFF)
     root = directories.create_inode(partition, CreateInode(ROOT_INO, request.name, mode, 0, 0, 0, request.time)).inode
     assert root is not None
-    # The requested group applies even if the file system's root is setgid, which otherwise passes its group on.
+    # `root` is the new directory. A requested group other than 0 replaces the one that it has inherited if the file
+    # system's root is setgid.
     root.uid, root.gid = request.uid, request.gid or root.gid
-    # Here `root` is the new directory. A quota directory is recognized by being its own `quota_dir`.
+    # A quota directory is recognized by being its own `quota_dir`.
     root.quota_dir = root.ino
     quota_dir = QuotaDirectory(
         root.ino, request.name, QuotaUsage(root.charged_bytes, 1, request.max_bytes, request.max_files)
@@ -146,6 +150,7 @@ def effective_usage(partition: Partition, ino: int) -> QuotaUsage:
     whole = partition.state.usage
     if not inode.quota_dir:
         return whole
+    # The record is a copy, so the lowered limits are not stored.
     own = (partition.get_quota_dir(inode.quota_dir) or fail(errno.ESTALE)).usage
     own.max_bytes = _effective_limit(own.bytes, own.max_bytes, whole.bytes, whole.max_bytes)
     own.max_files = _effective_limit(own.files, own.max_files, whole.files, whole.max_files)
