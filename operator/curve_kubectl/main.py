@@ -1,4 +1,9 @@
-"""The entry point of `kubectl curve`: its own commands, and the forwarding of all others to `curve` in a pod."""
+"""The entry point of `kubectl curve`: its own commands, and the forwarding of all others to `curve` in a pod.
+
+In each command, `context.obj` is a `Kubectl` client for the namespace in which Curve is installed, and its
+`for_claims()` is one for the user's own namespace. They reach the API server through a `kubectl proxy` child process,
+*the proxy*.
+"""
 
 from __future__ import annotations
 
@@ -152,6 +157,7 @@ def explain_claims(
         if state.kubernetes and (reason := state.kubernetes.unknown.get("claims")):
             raise Unavailable(f"cannot explain {target}: {reason}")
         raise NotFound(f"{target} does not use the Curve cluster in the namespace {context.obj.namespace}")
+    # The first sample is the baseline for what has changed by the last one.
     explanations = [explain(state, key, states[0]) for key in keys]
     diagnosis.show_result(explanations, lambda found: Group(*map(render.render_explanation, found)), output)
     diagnosis.exit_with_verdict(explanations)
@@ -265,6 +271,7 @@ def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
     command = [*kubectl.build_curve_command(), *arguments]
     # The proxy was needed only to find the pod, and the command may run for a long time.
     kubectl.stop_proxy()
+    # Output from the pod is normally escaped for display, which would corrupt a file that is written to it.
     is_binary = any(word.rpartition("=")[2] in _STANDARD_OUTPUT for word in arguments)
     sys.exit(processes.execute_interactively(kubectl.options, container, command, is_binary=is_binary))
 

@@ -60,7 +60,8 @@ def build_status(
     before = observed.status
     settings = replace(settings, problems=(*settings.problems, *layout.problems))
     context = PlanContext(settings, observed, layout, now)
-    # If the plan is not applied, the status must not record etcd members that were only planned.
+    # `context.membership` includes the changes to etcd's members that this reconcile has planned. If the plan is not
+    # applied, the stored list is reported instead, because a lost list is later rebuilt from the status.
     idle = settings.problems or settings.paused or observed.deleting
     membership = load_or_rebuild(settings, observed) if idle else context.membership
     counts = {component.NAME: component.count(context) for component in COMPONENTS}
@@ -258,6 +259,7 @@ def _slots_to_report(settings: ClusterSettings, observed: ObservedCluster, layou
     Later reconciles rely on the status to know which disks hold this cluster's data. While the cluster is paused or
     invalid, it must therefore not list disks that the cluster has not started to use.
     """
+    # Until the status has a cluster ID, its disks count as merely requested, so it is harmless to list them all.
     if not observed.cluster_id or not (settings.problems or settings.paused):
         return layout.slots
     known = {item.name for item in (*observed.existing("chunkserver"), *observed.recorded_in_status("chunkserver"))}
@@ -283,6 +285,7 @@ def _disks(
     slots: Sequence[Slot], removed: Sequence[ExistingDaemon], observed: ObservedCluster, plan: Plan, now: datetime
 ) -> list[DiskStatus]:
     known = match_daemon_ids(observed)
+    # The time of a removal is carried over, because the grace period before the disk's drain is counted from it.
     removed_at = {name: entry.removed_at for name, entry in status_entries(observed).items()}
     found = [_disk(slot, observed) for slot in slots] + [
         DiskStatus(
@@ -303,13 +306,16 @@ def _disks(
 
 
 def _with_ids(disk: DiskStatus, identity: DaemonIds, observed: ObservedCluster) -> DiskStatus:
+    """Add the daemon's ID in the MDS, and the IDs of its earlier disks that the MDS has yet to retire."""
     update: dict[str, object] = {"id": identity.id, "replaces": list(identity.replaces)}
+    # An ID is stored on its disk, and the MDS retires it once the disk has been drained. Waiting will not help then.
     if identity.id in observed.mds.retired and disk.state in ("Waiting", "Preparing"):
         update |= {"state": "Failed", "message": f"daemon ID {identity.id} is retired: empty the disk to reuse it"}
     return disk.model_copy(update=update)
 
 
 def _disk(slot: Slot, observed: ObservedCluster) -> DiskStatus:
+    # What the MDS reports about the daemon, if anything. Only an online daemon's report outranks the state of its pod.
     view = observed.view_of(slot.name)
     base = DiskStatus(
         name=slot.name,

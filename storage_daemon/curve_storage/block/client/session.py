@@ -1,8 +1,9 @@
 """A client's session for an open volume at the MDS, which provides its writer identity and capability token.
 
 The session is renewed in the background and never blocks I/O: while the MDS is unavailable, I/O continues with cached
-information. If the MDS no longer has the session, it is reopened at the same epoch, which gives the writer a higher
-generation.
+information. A renewal also revives a session that has expired. If it fails with NotFound, the session is reopened at
+the same epoch, which gives the writer a higher generation. A writer that another one has replaced gets Fenced instead,
+a kind of FailedPrecondition, so it does not reopen the session and take the volume back.
 
 The *epoch* rises each time the volume is attached to another node, and the *generation* each time it is opened for
 writing within an epoch. A chunkserver rejects a writer once it knows a higher pair, which *fences* that writer. The
@@ -52,6 +53,7 @@ class VolumeSession:
         generation: Distinguishes successive sessions within an epoch.
         sn: The highest snapshot sequence number of the volume that the client knows. It rises with each snapshot. Every
             mutation carries it, so that a chunkserver can tell which snapshots were taken before the mutation.
+            Renewals do not update it. A chunkserver rejects an old number, and the retry adopts the one it reports.
         token: The capability token for chunkservers. It is empty until the session is opened.
         cipher: The cipher of an encrypted volume, once the session has been opened.
         shared_node: This node's name if the volume is shared between nodes, and otherwise empty.
@@ -209,6 +211,7 @@ class VolumeSession:
             )
 
     def _update_volume(self, volume: mds_pb2.Volume) -> None:
+        # A reply that omits the volume decodes as an empty record, which must not replace the known one.
         if volume.size:
             self.volume = volume
             self.on_volume(volume)

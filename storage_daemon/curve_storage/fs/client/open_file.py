@@ -116,7 +116,7 @@ class OpenFile:
         self._cache = cache
         self._current: StagingFile | None = None
         self._uploads: dict[StagingFile, asyncio.Task[list[Slice]]] = {}
-        """The running upload of the first batch of each full staging file. Empty after writes were dropped."""
+        """The upload of the first batch of each full staging file, until a flush or `drop` has taken its result."""
         self._upload_finished = asyncio.Event()
 
     def local_view(self, inode: Inode) -> Inode:
@@ -126,6 +126,8 @@ class OpenFile:
             return inode
         time = self.staging_files[-1].time or inode.mtime
         size = max(inode.size, *(staging_file.extents.end for staging_file in self.staging_files))
+        # `preallocated` counts the staged bytes that fall into ranges which fallocate(2) has already charged to the
+        # file.
         stored = inode.stored_bytes + sum(each.size - each.preallocated for each in self.staging_files)
         return replace(inode, size=size, stored_bytes=stored, mtime=time, ctime=max(inode.ctime, time))
 
@@ -236,6 +238,7 @@ class OpenFile:
         With `up_to`, commit only up to that full staging file, and nothing if it has already been attempted. Raises
         OSError or CurveError if the writes were dropped.
         """
+        # Even without staged writes, wait for whoever holds the lock, such as an append that is being committed.
         if not (self.staging_files or self.flushing.locked()):
             return
         async with self.flushing:
@@ -275,7 +278,7 @@ class OpenFile:
         while self._uploads:
             with suppress(OSError, CurveError):
                 await self._undo(await self._wait_for_upload(next(iter(self._uploads))))
-        # If the mount has stopped, the staging files belong to the next data process.
+        # If this mount's client has stopped, the staging files are kept for the next data process.
         if self._metadata.calls.fatal_error is None:
             self._on_dropped(self, failure)
             self._discard()
@@ -409,7 +412,9 @@ class OpenFile:
     async def write_through(self, request_id: int, offset: int, data: memoryview, time: int) -> None:
         """Upload and commit a write before returning.
 
-        The write is not staged, because a resent request is recognized as a duplicate only by its FUSE request ID.
+        This serves synchronous writes, and those that may not be staged, for example because quota is short. After a
+        crash the kernel resends an unanswered write, which the metaserver recognizes as a duplicate by its FUSE
+        `request_id`. Staging and flushing the write would commit it under another ID.
         """
         read = partial(_part, data, offset)
         await self.flush()
@@ -451,7 +456,8 @@ class OpenFile:
         """Take note of the inode that a change by this mount has produced, and return it adjusted for staged writes.
 
         `by_the_kernel` means that the change created a new content version and that the kernel's cached pages include
-        it.
+        it. The versions that the kernel is known to have then advance, but only from the one just before. If another
+        mount has made a change in between, they stay behind, so that the pages are later found to be outdated.
         """
         assert inode is not None
         if by_the_kernel:
@@ -466,6 +472,7 @@ class OpenFile:
 
     def _discard(self) -> None:
         self._current = None
+        # The kernel's pages contain the dropped writes, so they match no committed version.
         self.page_versions.clear()
         while self.staging_files:
             self.staging_files.pop().remove()

@@ -211,6 +211,7 @@ async def find_purged(
     for partition_ino in metadata.partition_inos:
         after = 0
         while page := (await metadata.query(partition_ino, ListTrash(after, purged=True))).entries:
+            # The purged entries are stored by directory, so that is the position in their list.
             after = page[-1].parent
             for entry in page:
                 is_recent = entry.quota_dir not in whole and _seconds_between(entry, first.entry) <= gap
@@ -237,6 +238,7 @@ def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
 
     Restoring those is harmful. For example, SQLite rolls back a committed transaction if its journal reappears.
     """
+    # A file that the user has named by its own path is certainly wanted.
     files = [each.entry for each in items if not each.entry.is_directory and each.path != path]
     # The files were in use if the first removal came less than _IN_USE_NS after the last write to any of them.
     if files and min(each.time for each in files) < max(each.mtime for each in files) + _IN_USE_NS:
@@ -249,7 +251,10 @@ def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
 
 
 def _check_end_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
-    """Raise FailedPrecondition if one of the files was written after the first item had been removed."""
+    """Raise FailedPrecondition if one of the files was written after the first item had been removed.
+
+    An application was then still running, and its own later removals cannot be told from those of the deletion.
+    """
     if any(each.entry.mtime > items[0].entry.time for each in items if not each.entry.is_directory):
         raise FailedPrecondition(
             "cannot tell where the deletion ended: an application has written and removed files since it began, and "
@@ -304,7 +309,9 @@ async def restore(
         await _check_paths_are_free(metadata, items, source, target)
     report = RestoreReport()
     now = int(metadata.clock.wall() * 1e9)
-    # The oldest entry of a directory comes last and wins. It has the mtime from before the deletion began.
+    # A restored directory gets back its mtime from before the deletion, which restoring its contents must not change
+    # again (`keep_parent_mtime`). Each entry has its parent's mtime from just before its removal, so the oldest entry
+    # of each directory has the right one. It comes last here, and wins.
     newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
     original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}
     directories: dict[PurePosixPath, int] = {}

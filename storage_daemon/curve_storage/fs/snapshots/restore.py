@@ -7,6 +7,10 @@ and AlreadyExists if the name is taken. A directory that an earlier call with th
 Each new directory records its *origin*, a string that names its source. That is how a repeated call recognizes its own
 earlier result. A snapshot has one *tree* for each quota directory, and in a snapshot of a whole file system the first
 tree has the files outside all of them. A tree's metadata is read as *pages* of items.
+
+The metaserver builds a directory without a name: `BeginRestore` reserves its inode numbers, `AddRestoredItems` adds one
+page, and `FinishRestore` links it into the root. If this process dies in between, the directory is removed after its
+maintenance session has ended. A snapshot is *pinned* while it is read, which keeps its data even if it is deleted.
 """
 
 from __future__ import annotations
@@ -239,12 +243,17 @@ async def _build(
         return reply
 
     if read is None:
+        # Each partition counts the references to its own objects, so only that one can share them. Requests are routed
+        # by inode number, whose high bits are the partition's number.
         partition_ino = tree.partition << INO_BITS
     else:
         partition_ino = await partitions.choose(metadata)
+        # Fail early if this process does not see the stores to which the objects will be copied.
         await session.stores.check_all(session.stores.table.writable)
+    # `top` is the inode number of the new quota directory.
     (top,) = check(await metadata.execute(partition_ino, BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
     try:
+        # The quota determines how many bytes of small files may be kept in the metadata instead of in objects.
         copier = None if read is None else ObjectCopier(session, top, read, small_file_limit(max_bytes))
         async for page in pages:
             command = AddRestoredItems(top, await copier.copy(page) if copier else page, borrow=copier is None)

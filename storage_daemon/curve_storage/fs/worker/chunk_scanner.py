@@ -101,7 +101,7 @@ class ChunkScanner:
 
         A routine scan skips the quota directories that urgently need space. With `urgent_dir`, only that one is
         scanned, and only for as long as it is urgent. Raises CurveError. The chunk that failed is then skipped until a
-        scan has reached the end of the list.
+        scan has reached the end of the list. Every scan starts at the beginning, so it would otherwise block the rest.
         """
         is_routine = urgent_dir is None
         after = b""
@@ -127,6 +127,7 @@ class ChunkScanner:
                 except (CurveError, OSError):
                     failed.add((changed.ino, changed.chunk))
                     raise
+            # The metaserver keeps a chunk in the list if it has been written again since this page was read.
             if finished:
                 await self._metadata.execute(self._partition_ino, ForgetChangedChunks(finished))
             if not (after := page.next_after):
@@ -174,7 +175,8 @@ class ChunkScanner:
         # writes fail for lack of quota, so in that case the slices are treated as unshared.
         shared = set[int]() if wastes_quota else chunk.shared
         if (plan := policy.choose(chunk.slices, effective, shared=shared)) is None:
-            # Nothing is to be done now. The chunk stays listed if there will be, once it is idle or no longer shared.
+            # Nothing is to be done now. Ask again as if the chunk were idle and unshared: either can come about without
+            # a write that would put it back on the list, so it must stay listed if there would be work then.
             finished = policy.choose(chunk.slices, conditions._replace(idle=True)) is None
             if not finished:
                 self._leave_alone(changed, conditions, is_shared=bool(shared))
@@ -184,7 +186,7 @@ class ChunkScanner:
         # The old and the new objects exist together for a while. Only an urgent compaction may use all free space.
         needed = plan.rewritten_bytes * (1 if conditions.short_of_space else 2)
         if needed > await self._compactor.free_bytes(inode.ino):
-            # Slices that are hidden completely can still be dropped, which needs no space.
+            # Slices that are hidden completely can still be dropped. That stores nothing twice, so `shared` is moot.
             plan = policy.choose(chunk.slices, effective, max_bytes=0)
         if plan is None:
             self._leave_alone(changed, conditions, awaited_space=needed)

@@ -7,7 +7,9 @@ A snapshot is taken under its volume's lock, in four steps:
 3. The snapshot's record is committed, and the cut is no longer pending.
 4. The volume's facts are recorded, so that a restore of the metadata keeps the snapshot. This is left to the caller.
 
-If the third step is never reached, the cleaner sends the pending cut, which removes the snapshot from the copysets.
+If the third step is never reached, the cleaner sends the pending cut. Its version is higher, so it removes the snapshot
+from the copysets even if the cut of step 2 arrives after it. After the third step it need not be sent, because the list
+that the MDS now has is the one that the copysets have received as version v.
 
 A *cut* is the versioned list of a volume's snapshots, which its copysets apply (`volumes.cuts`). It is *pending* while
 `sent_cut_version` is behind `cut_version`. The *facts* are the copy of its records in the copysets (`volumes.facts`).
@@ -16,6 +18,8 @@ A cut goes to all copysets that hold a segment of the volume or of one of its sn
 Every write carries its volume's snapshot number, `sn`, and snapshot s consists of the writes with numbers up to s.
 Taking it therefore means raising the volume's number to s + 1. A *hidden* snapshot is one that users do not see,
 because it was deleted or was taken only to make a clone. The *cleaner* is the background task in `snapshots.cleaner`.
+
+A *restore of the metadata* loads a backup of etcd, and rebuilds all later changes from what the copysets have.
 """
 
 from __future__ import annotations
@@ -135,6 +139,8 @@ class Snapshots:
     ) -> list[SnapshotRecord]:
         """Take a snapshot of each volume at the same instant, or return the snapshots that have this name already.
 
+        Snapshots of several volumes form a *group* with this name, as does a single one with `group`. A name must be
+        unique only within its volume, except that of a group or with `unique_name`, which no other volume may use.
         For volumes at a standby site, `holder` is the replication to which all of them are attached.
 
         Raises:
@@ -164,6 +170,7 @@ class Snapshots:
             SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels or {})
             for volume, done in zip(volumes, flushed, strict=True)
         ]
+        # The flushes ran without the locks, so an equal request may have finished meanwhile.
         async with self._context.locks.hold(*volumes):
             if existing := self._find_existing(volumes, name, group_name, unique_name):
                 return existing
@@ -327,8 +334,9 @@ class Snapshots:
         """
         entry = self._tables.entries[volume]
         if entry.sent_cut_version != entry.cut_version:
-            # The facts always precede a cut, so that a restore of the metadata never finds copysets that have applied a
-            # cut of which it has no record.
+            # The facts go first. Otherwise a restore of the metadata could bring back a snapshot that this cut has
+            # already removed from the copysets. The cut of step 2 removes nothing, so it may precede its facts: a
+            # restore that lacks the new snapshot sends a later cut without it.
             await self._facts.record(volume, timeout)
             await self._cuts.send(self._cuts.current(entry), self._tables.copysets_with_layers(volume), timeout)
 

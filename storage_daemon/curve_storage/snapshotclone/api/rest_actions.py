@@ -11,6 +11,9 @@ before its data has been copied, and to *flatten* it is to copy that data. The r
 - Recover: a "restore" whose target `replaces` the existing volume.
 
 `Task.flatten` records that the user has called Flatten.
+
+A task that has ended stays listed until it expires. `runner.redirect` interrupts a task, changes fields of its record
+and lets it continue from there.
 """
 
 from __future__ import annotations
@@ -140,6 +143,7 @@ class _Request:
         return {}
 
     async def _cancel_snapshot(self) -> Reply:
+        # The interface requires this parameter here, whereas `_get_backup` compares it only if it is given.
         self._require("File")
         backup = await self._get_backup("UUID", "File")
         if backup.state != pb.STATE_RUNNING:
@@ -193,6 +197,9 @@ class _Request:
         self._is_lazy()  # The parameter must be valid, although it has no effect on a recovery.
         volume = await self._get_volume("Destination")
         backup = await self._get_backup("Source", "Destination")
+        # A recovery restores into a new volume with a new ID, moves the old one to the trash, and takes its path. The
+        # old one must therefore be unused, and whatever refers to it by its ID would not follow. The labels mark the
+        # volumes of a file system's object store and of a PVC.
         if {VOLUME_LABEL, "csi.driver"} & set(volume.labels):
             raise _Refusal(
                 Code.UNSUPPORTED, "cannot replace the volume of a PVC or a file system. Restore into a new volume"

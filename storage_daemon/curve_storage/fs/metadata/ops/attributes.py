@@ -1,4 +1,8 @@
-"""Operations on owner, mode, timestamps and extended attributes. The kernel has already checked permissions."""
+"""Operations on owner, mode, timestamps and extended attributes. The kernel has already checked permissions.
+
+A `Partition` buffers the changes of one request, including those made to its inodes in place. `fail` discards them all,
+so a check may come after a change. A reply with EINPROGRESS keeps them.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
         inode.mode = inode.mode_without_setid
     if request.mode is not None:
         inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(request.mode)
-        # The access control list (ACL) repeats the permission bits, so it must change with them.
+        # The access control list (ACL) repeats the permission bits, so it must change with them. Its size stays the
+        # same, so there is nothing to charge.
         if (access := get_xattr(partition, inode, acl.ACCESS)) is not None:
             store_xattr(partition, inode, acl.ACCESS, acl.with_mode(access, inode.mode))
     inode.uid = inode.uid if request.uid is None else request.uid
@@ -128,7 +133,8 @@ def store_xattr(partition: Partition, inode: Inode, name: bytes, value: bytes | 
     if inode.xattr_list_size > MAX_XATTR_SIZE or inode.xattr_bytes > MAX_XATTR_BYTES:
         fail(errno.ENOSPC)
     if value is None:
-        # The inode may use no space now. This makes the partition still subtract what it used before.
+        # The partition skips the space accounting of an inode without content or attributes, assuming that it used no
+        # space before either. That is wrong if this was its last attribute, so the flag disables the shortcut.
         partition.removes_xattrs = True
         partition.delete(key)
     else:

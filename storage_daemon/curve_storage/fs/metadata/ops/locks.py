@@ -198,17 +198,24 @@ def end_delegation(partition: Partition, request: ReturnLocks, session: int) -> 
     locks = _load(partition, request.ino)
     if locks.delegate != session:
         return ReturnReply()
+    # Without `held`, the mount has changed no lock, or (with `lost`) cannot tell which it has granted, because its
+    # record of them is missing or unreadable. A revocation then keeps its applications from writing under such locks.
     if request.held is not None:
         locks.held = [replace(lock, session=session) for lock in request.held]
     if request.lost:
         _revoke(partition, locks, {session})
     # The new table has no delegate and no pending recall.
     _store(partition, request.ino, LockTable(locks.held, locks.revoked_sessions))
+    # A mount that learns that another one was waiting does not ask for the delegation again for a while.
     return ReturnReply(recalled=locks.recalled_at is not None)
 
 
 def recall(partition: Partition, ino: int, session: int) -> RecallReply:
-    """Ask for the end of another mount's delegation, and revoke its locks if it has failed to return them."""
+    """Ask for the end of another mount's delegation, and revoke its locks if it has failed to return them.
+
+    Nothing is sent to the delegate, which returns every delegation after a short time by itself. The caller repeats
+    this command while the reply has `still_held`.
+    """
     locks = _load(partition, ino)
     now = partition.state.clock
     if locks.delegate in (0, session):

@@ -13,6 +13,9 @@ mount make changes that the metaservers do not have yet. The steps of a capture 
 4. `add_page` stores what the client reads from that view.
 5. `end` releases the slices that were kept since step 1. Those that the snapshot needs now have references from pages.
 
+The ban on leases and the freeze expire by themselves, so that a client that crashes cannot block the mounts. The client
+therefore checks that each view was opened in time, and otherwise starts a new snapshot.
+
 `end` also serves to *drop* a deleted or abandoned snapshot, which removes its pages.
 """
 
@@ -48,7 +51,11 @@ _MAX_LEASE_BAN_MS: Final = int(2 * LEASE_TTL * 1000)
 """The longest time for which a capture keeps mounts from getting write leases, in case it never resumes them."""
 _REFERENCES_PER_STEP: Final = 256
 _DROPPED_TTL_MS: Final = 24 * 3600 * 1000
-"""How long the capture of a dropped snapshot is refused. The worker ends an abandoned session much earlier."""
+"""How long the capture of a dropped snapshot is refused; see `end`.
+
+A delayed `begin` can succeed only while its sender's session is open, and the maintenance worker ends an abandoned
+session much earlier than this.
+"""
 _DROPPED_PER_STEP: Final = 8
 
 
@@ -127,6 +134,7 @@ def end(partition: Partition, request: EndCapture) -> Reply:
         if value != sharing.NOT_HELD:
             sharing.release(partition, key[len(prefix) :])
         partition.delete(key)
+    # Each call does a bounded amount of work: a batch of kept slices or, once none are left, one page.
     if request.drop and not found:
         # Partition 0 lists the snapshots, and counts one as abandoned when the session of the client that was taking it
         # has ended there. That session may still be open here, and its delayed `begin` would start a capture that

@@ -11,6 +11,8 @@ for which a later file of the same name is in the trash too.
 
 `Inode.trash_links` counts the entries that refer to an inode, which is kept while it has a name or an entry. For each
 directory, the newest entry that was purged from it is remembered under `keys.PURGED`.
+
+`fail` discards all changes of a request, so a check may come after a change.
 """
 
 from __future__ import annotations
@@ -76,6 +78,7 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
             continue
         trash_entries.remove(partition, entry)
         # Remember the newest purged entry of each directory, so that a restore can tell that it would be incomplete.
+        # The record is deleted together with the directory's inode, so none is written if that is already gone.
         last = partition.get(key := keys.key(keys.PURGED, entry.parent))
         if (last is None or trash_entries.decode(last).id < entry.id) and partition.peek(entry.parent) is not None:
             partition.put(key, encode(entry))
@@ -150,7 +153,8 @@ def _find_for_full_store(partition: Partition) -> list[TrashEntry]:
     if excess is None or excess.local is None:
         return []
     trash = excess.local
-    # Files go first, because a whole quota directory is the greater loss and may free much more than is needed.
+    # Files go first, because a whole quota directory is the greater loss and may free much more than is needed. Of the
+    # tenant's quota directories, the one with the oldest trashed file gives way.
     heads = [entry for ino in trash.with_files for entry in trash_entries.oldest_in(partition, ino, 1)]
     if heads:
         oldest = min(heads, key=lambda entry: entry.id)
