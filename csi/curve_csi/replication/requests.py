@@ -15,7 +15,8 @@ error, and Superseded if both sites are primary and the other one was promoted l
 
 Shared PVCs are not part of the points. A demotion backs each of them up, records those *final* backups in
 `request.backups`, and only then changes the role. A PVC is Bound if it has the replicated data, in Conflict if it has
-other data or cannot use its own, and Releasing while its deletion is unfinished (see `claims`).
+other data or cannot use its own, Unsupported if it cannot be replicated, and Releasing while its deletion is unfinished
+(see `claims`).
 
 The step "act" makes the caller carry out the request, and "finish" marks it as done. A "wait" for a precondition turns
 into "fail" after WAIT_SECONDS.
@@ -54,6 +55,7 @@ def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     # forced request has copied the site's force token, which permits one forced change and is then replaced. A
     # different token therefore shows that it was used. An unforced request has none, so only its role is compared.
     is_accepted = site.desired_role == ROLES[request.action] and request.force_token != site.force_token
+    # `started` is 0 if the time of the request is not known.
     is_overdue = 0 < request.started < now - EXPIRY_SECONDS
     return is_overdue and not (request.state == "Preparing" and is_accepted)
 
@@ -77,6 +79,7 @@ def decide(
             f"the pod {pods[name]} has started to use the shared PVC {name}, whose backup may lack its writes. "
             f"Stop the pod, {undo}and repeat the demotion"
         )
+    # A drill never has this state. It is done as soon as it has been carried out.
     if request.state == "Applied":
         if site.desired_role != ROLES[request.action]:
             return "fail", "somebody else has changed the role in the meantime"
@@ -110,6 +113,7 @@ def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[Cl
         return "act", ""
     if not site.HasField("last_point"):
         return "wait", "no complete point has arrived from the other site"
+    # A standby lists only the volumes of its last point.
     if request.force and not site.volumes:
         return "wait", "this site has lost a volume of its last point, and a full copy has not arrived"
     if problems := describe_problems(claims, "Conflict"):
@@ -122,6 +126,8 @@ def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[Cl
     if site.peer_role != pb.ROLE_STANDBY:
         return "wait", "the other site has not been demoted. Demote it first or, if it is lost, use --force"
     for each in claims:
+        # A shared PVC that is not bound will be restored from `each.backup`. That has every write only if the other
+        # site's demotion has recorded a backup in `each.shared.final`.
         if each.shared and each.state != "Bound" and not (each.backup and each.shared.final):
             return "wait", (
                 f"the other site has left no final backup of the shared PVC {each.name}. Promote that site and demote "
@@ -164,6 +170,7 @@ def _check_demotion(
         return "fail", "the other site has been promoted since. Use --force, which keeps the newer writes in snapshots"
     elif site.role == pb.ROLE_PRIMARY and (problems := describe_problems(bound, "Unsupported", "Conflict")):
         return "fail", problems
+    # The handover is checked only before a demotion has begun, and not when the request is repeated.
     elif site.role == site.desired_role == pb.ROLE_PRIMARY and (reason := _check_handover(site, claims)):
         return "wait", reason
     # The pods of shared PVCs must always stop, because nothing can fence them. Those of block PVCs must stop for a

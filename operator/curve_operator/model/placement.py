@@ -129,7 +129,8 @@ class ClusterLayout:
         removed: Existing chunkservers that are no longer in the spec.
         etcd_nodes: The nodes of the initial etcd members.
         missing_nodes: Nodes that the spec lists but that do not exist.
-        own_zones: For each block pool, the real zone of each of its nodes, if it has enough nodes.
+        own_zones: For each block pool, the real zone of each of its nodes, if it has enough nodes. Disks in simulated
+            zones are moved there.
         meta_zones: The same for metaserver nodes.
         crowding: Metaservers that are being removed because their node has another one.
         etcd_candidates: The nodes on which etcd members should run.
@@ -182,6 +183,7 @@ def compute_layout(
     slots: list[Slot] = []
     own_zones: dict[str, dict[str, str]] = {}
     notes: tuple[str, ...] = ()
+    # Disks on nodes are placed pool by pool. A *claim set* is a number of chunkservers whose disks are PVCs.
     for name, pool in settings.storage.pools.items():
         placed, own_zones[name], remarks = _place_pool(
             settings.name, pool, requests, known, existing, remembered, taken
@@ -252,6 +254,7 @@ def _place_pool(
         if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
             continue
         if pool.local:
+            # The local disks of each node form a pool of their own. It has one replica, and so needs only one zone.
             own = replace(disk, pool=local_pool_name(pool.name, request.node))
             slots.append(Slot(name, request.node, own, request.node, request.node))
             continue

@@ -232,6 +232,7 @@ class ReplicaDaemon:
             self.cluster_clock, is_local=is_local_pool(self.config.pool),
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
+        # Heartbeats tell the MDS which members the clients cannot reach, so that it does not make those the leader.
         self.heartbeat.unreached = self.handover.unreached
         self.heartbeat.on_unknown = self._register_after_not_found
         self.heartbeat.disk_watchdog = self.host.disk_watchdog
@@ -263,8 +264,9 @@ class ReplicaDaemon:
     async def _record_election_timeout(self, former_ms: int) -> None:
         """Have the Raft election timeout stored on disk, so that the next start knows how long old leases last.
 
-        If the timeout has been shortened from `former_ms`, first wait until leases based on the longer one have
-        expired.
+        A lease is this member's promise not to vote for a while, which lets its leader serve reads alone. It lasts a
+        fraction of the timeout, and must be honored after a restart. If the timeout has been shortened from
+        `former_ms`, the stored value therefore changes only when the longer leases have expired.
         """
         if self.config.election_timeout_ms < former_ms:
             await asyncio.sleep(former_ms / 1000)

@@ -92,8 +92,9 @@ class TicketService:
         if not self._is_up_to_date(copyset):
             await self._host.read_barrier(meta.group)
         data = await self._chunks.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
-        # The range may have been discarded and reused during the read. If another replica leads by now, a repair may
-        # even have fetched data that this one has not applied.
+        # The range may have been discarded and reused during the read, so revocation is checked afterwards. A read also
+        # repairs corrupt blocks from other replicas. If one of those leads by now, the repair may have fetched data
+        # written after a discard that this replica does not know of. It must therefore prove again that it leads.
         if not self._is_up_to_date(copyset):
             await self._host.read_barrier(meta.group)
         if self._chunks.leading_copyset(meta.group) is not copyset or copyset.applied_term != copyset.term:
@@ -116,7 +117,8 @@ class TicketService:
         except PermissionDenied:
             _refused.labels("signature").inc()
             raise
-        # Without tokens, this server's clock does not follow the cluster's, and there is no access to end.
+        # `_keyring` is None in a cluster without tokens. Anyone may read there, and this server's clock does not follow
+        # the cluster's, so expiry is not checked.
         if self._keyring is not None and not 0 < ticket.expires - self._clock.wall() <= tickets.MAX_REMAINING_SECONDS:
             raise _refusal("expired", "the ticket has expired, or is valid for longer than a ticket may be")
         if before > offset or offset + length + after > ticket.length:
@@ -150,8 +152,9 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
     file = meta.chunk
     start = meta.offset
     end = meta.offset + meta.length
-    # With snapshots, the current blocks of a chunk may be spread over several files (layers). The checksums are
-    # provided only if one file has all of the range. The reader takes `_NO_CHECKSUMS` to mean "unknown".
+    # With snapshots, the current (PRESENT) blocks of a chunk may be spread over several files (layers). The checksums
+    # are provided only if one file has all of the range. With `_NO_CHECKSUMS`, the mount's verification fails, and it
+    # reads through the object server instead.
     if meta.volume in copyset.layers.volumes:
         blocks = mask_of(start - read.before, read.before + meta.length + read.after)
         places = locate(copyset, meta.chunk, meta.volume, PRESENT, blocks)

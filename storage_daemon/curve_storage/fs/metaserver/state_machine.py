@@ -152,11 +152,12 @@ class MetadataStateMachine:
             stored.write(outcome.changes, outcome.ranges)
         except StoreReadOnly:
             # The command is committed and cannot be refused. Keep its changes in memory until the disk has space.
+            # Only the database raises this error, so there is no earlier `_deferred` that would be lost here.
             self._deferred = DeferredWrites(self.kv_store)
             self._deferred.write(outcome.changes, outcome.ranges)
         self.applied = index
-        # Raft snapshots that are being sent follow the live database, so they need these changes too. A source that
-        # overflows removes itself from the list, so iterating over the list itself would skip the next one.
+        # A *source* sends a Raft snapshot. It reads the live database page by page, so it needs these changes too. One
+        # that has buffered too many removes itself from the list, so iterating over the list would skip the next one.
         for source in tuple(self._sources):
             source.record(index, outcome.changes, outcome.ranges)
         return outcome.result if isinstance(outcome.result, CurveError) else outcome
@@ -174,6 +175,7 @@ class MetadataStateMachine:
     def query(self, head: RequestHeader, query: Query) -> Reply:
         """Answer a query from the applied state."""
         try:
+            # These two queries read frozen views of the database itself, for dumps and snapshots (see `exports`).
             if isinstance(query, ExportPage):
                 self.write_deferred()
                 return self.exports.handle(head, query)
@@ -195,11 +197,15 @@ class MetadataStateMachine:
         self._holders: dict[tuple[int, int], CacheHolders] = {}
 
     def cache_holders(self, head: RequestHeader) -> CacheHolders:
-        """Return the leader's record of which mounts may have cached which inodes of a partition. It must exist."""
+        """Return the leader's record of which mounts may have cached which inodes of an existing partition.
+
+        The leader uses it to invalidate those caches before it replies to a change. It is not replicated.
+        """
         key = (head.filesystem, head.partition)
         clock = self._context.clock
         if key not in self._holders:
-            # For HOLD_SECONDS after an election, any mount's kernel may still use replies of the previous leader.
+            # A kernel uses a reply for at most HOLD_SECONDS. For that long after an election, every mount must
+            # therefore be assumed to have cached everything from the previous leader.
             is_new = clock.monotonic() < self._inherited_until
             mounts = sessions.list_mounts(Partition(self._deferred or self.kv_store, *key)) if is_new else []
             counts = self._context.invalidations
@@ -259,6 +265,8 @@ class MetadataStateMachine:
             if self._closed:
                 raise raft_snapshot.aborted_error(self.path)
             try:
+                # `make_ready` commits the installation with a rename, after which a restart would finish it too.
+                # `complete` swaps the directories, and returns where the old one now is.
                 await loop.run_in_executor(io, raft_snapshot.make_ready, incoming, self.path)
                 self.kv_store.close()
                 self._deferred = None

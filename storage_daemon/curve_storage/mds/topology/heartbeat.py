@@ -146,11 +146,13 @@ class HeartbeatHandler:
             Unavailable: `mark`, the metadata version stored on the chunkserver's disk, is newer than the metadata.
         """
         if chunkserver not in self._context.tables.chunkservers:
+            # A disk of this cluster that has no record can show that etcd has lost changes. Check that before
+            # `authenticate` rejects it.
             self._version_guard.check_unknown_disk(address, mark)
         record = self._topology.authenticate(chunkserver, secret)
         check_chunkserver(self._context, beat.level, record.address)
-        # The final report after a disk failure lacks the metadata version that is stored on the disk, so it cannot
-        # confirm that the metadata is up to date.
+        # The final report after a disk failure has an empty mark, whose term is 0, instead of the one on the disk. It
+        # cannot confirm that the metadata is up to date.
         is_failure_report = beat.disk is DiskState.ERROR and not mark.term
         self._version_guard.check_mark(chunkserver, mark, witness=not is_failure_report)
         context = self._context
@@ -189,6 +191,7 @@ class HeartbeatHandler:
             level=context.tables.level,
             reserve=self._meter.reserve,
         )
+        # Until a full report has arrived, a replica that seems to be missing may just not have been listed.
         if state.has_full_report:
             self._add_membership_orders(chunkserver, reply)
         self._add_operation_orders(chunkserver, now, reply)
@@ -238,6 +241,7 @@ class HeartbeatHandler:
         state = context.monitor.servers[chunkserver]
         reported = state.replicas
         assigned = context.tables.copysets_of.get(chunkserver, set())
+        # These counters increase when the assigned and the reported replicas change, respectively.
         versions = (context.tables.versions[chunkserver], state.version)
         if state.reconciled_versions != versions:
             for key in sorted(assigned - reported.keys()):
@@ -255,6 +259,8 @@ class HeartbeatHandler:
             if reported.keys() == assigned:
                 # Skip this comparison until the records or the reported replicas change.
                 state.reconciled_versions = versions
+        # A chunkserver that joins a copyset is not among `record.members`. Its empty replica therefore starts as a
+        # learner, which cannot vote, and is safe to create at any time.
         for key in context.operations.by_target.get(chunkserver, ()):
             if self._needs_empty_replica(context.operations.running[key], chunkserver) and key not in reported:
                 record = context.tables.copysets[key]
@@ -262,6 +268,8 @@ class HeartbeatHandler:
 
     def _may_exist(self, key: CopysetKey) -> bool:
         """Return whether a copyset that the restored metadata lists as not yet created may in fact exist already.
+
+        Creating it again would start a second Raft group, of empty replicas, under the same ID.
 
         The backup may predate the copyset's first start, and the copyset may have different members by now. The result
         is always False if no restore is running.
@@ -293,6 +301,7 @@ class HeartbeatHandler:
             return False
         if operation is not None and operation.step.target == chunkserver:
             return False
+        # `leader` is only the last report. It may be outdated if its sender is no longer online.
         if not self._context.monitor.leader(key, self._context.clock.monotonic()):
             return False
         return (

@@ -18,6 +18,9 @@ of yet.
 After a crash or an upgrade, the next data process *recovers* each partition before it uses it: it sends the rest of the
 journals that it has *inherited*. They also have the replies to requests that the kernel may resend, so the process
 keeps them until it is *settled*, which means that it has dealt with all requests that its predecessor had received.
+
+`calls.fatal_error` is set once the client is fenced or closed. From then on, it answers nothing from its local copies,
+and keeps the files that a next data process may need.
 """
 
 from __future__ import annotations
@@ -191,6 +194,7 @@ class WriteBehindClient(MetadataClient):
         # sent yet are unprotected, and it would be rejected if another mount accessed them.
         for entries in await gather_or_cancel([lease.recover() for lease in leases]):
             self._inherited_replies.update({each.request_id: each.reply for each in entries if each.request_id})
+        # The session outlives its data processes, so it may still have leases for which no journal was created.
         await self.remote.execute(ino, ReleaseLeases())
         self._inherited += [lease.journal for lease in leases]
         self._recovered.add(context.partition)
@@ -214,6 +218,7 @@ class WriteBehindClient(MetadataClient):
         return HeldLease(number, context, Journal(self._journals / f"{context.partition}.{number}"), self._uploader)
 
     def _lease_of(self, ino: int) -> HeldLease | None:
+        """Return the lease whose local copy has the inode, even if that lease is not valid at present."""
         for lease in self._leases:
             if ino in lease.inodes.by_ino:
                 return lease
@@ -238,6 +243,7 @@ class WriteBehindClient(MetadataClient):
         # First try the read cache, but not for an inode that may have unsent changes: once a write lease has expired, a
         # read lease can cover its inodes although their journal is still unsent.
         cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
+        # Even if `ino` is unchanged, the reply to a lookup or listing can contain other inodes that are leased.
         if cached is not None and (not self._leases or self._merge_local_inodes(cached, with_slices=False)):
             return check_errno(cached, expected)
         if ino >> INO_BITS not in self._recovered:
@@ -545,7 +551,8 @@ class WriteBehindClient(MetadataClient):
         if leased.ino in lease.inodes.by_ino or leased.ino in lease.leaving:
             await self._release_inode(leased.ino)
         else:
-            # Without an inode, the request needs the share of the quota that is set aside for the lease.
+            # A conflict that names no inode is about the share of the quota that is set aside for the lease. Reporting
+            # the directory 0 pauses all leasing, because a new lease would get such a share again.
             if not leased.ino:
                 self._policy.on_contention(0, self.clock.monotonic())
             await lease.release()
@@ -565,6 +572,7 @@ class WriteBehindClient(MetadataClient):
 
     def report_loss(self, ino: int) -> None:
         def on_replied(cancelled: bool) -> None:
+            # If the inode is in `_lost` again, the file now records a newer loss, which has not been reported.
             if self.calls.fatal_error is None and not cancelled and ino not in self._lost:
                 (self._lost_directory / str(ino)).unlink(missing_ok=True)
 

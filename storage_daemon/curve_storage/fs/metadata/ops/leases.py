@@ -129,8 +129,9 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
         session.journals[inode.lease] = 0
     partition.mark_changed(inode)
     ahead = [] if request.ahead is None else _lease_ahead(partition, inode, request.ahead)
-    # The holder can rename these inodes without asking, so other mounts must drop their cached names now. The root and
-    # quota directories are exempt, because they cannot be renamed.
+    # `partition.inodes` has the inodes that this request has changed, which are those that it has leased. The holder
+    # can rename them without asking, so other mounts must drop their cached names now. The root and quota directories
+    # are exempt, because they cannot be renamed.
     partition.stale_names.update(partition.inodes.keys() - {ROOT_INO, inode.quota_dir})
     grant = _renew(partition, inode.lease, request.need_inos)
     return AcquireReply(inode=inode, xattrs=xattrs, grant=grant, ahead=ahead)
@@ -145,6 +146,7 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
     for lease_id in session.journals:
         lease = partition.state.leases.get(lease_id)
         if lease is None or lease.reinstated:
+            # A conflict with its own session makes the mount finish that journal, and then repeat the request.
             raise LeaseConflictError(lease_id, InodeLease(session_id, 0))
 
 
@@ -241,6 +243,7 @@ def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     lease.bytes = max(lease.bytes, lease.used_bytes + free_bytes // 4)
     lease.files = max(lease.files, lease.used_files + free_files // 4)
     grant = LeaseGrant(lease_id, lease.bytes, lease.files)
+    # The mount numbers the files that it creates locally. It gets no range if the partition's numbers have run out.
     if need_inos and state.ino_counter + INO_RANGE_SIZE < 1 << INO_BITS:
         grant.first_ino = (partition.number << INO_BITS) | (state.ino_counter + 1)
         state.ino_counter += INO_RANGE_SIZE
@@ -337,6 +340,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     # Take over the entries' changes before charging, or they could overwrite the quota directory's charged record.
     partition.keys.update(overlay.changes)
     if charged is not None:
+        # The lease's share has covered this growth, and the mount has acknowledged it, so the limits are not checked.
         partition.charge_quota(charged, size, files, checked=False)
     partition.apply_space_changes(space_changes)
     return size, files
@@ -344,6 +348,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
 
 def _end(partition: Partition, lease_id: int) -> None:
     if (lease := partition.state.leases.pop(lease_id, None)) is not None:
+        # The holder's kernel may still cache these inodes, so the leader must send it invalidations from now on.
         partition.ended_leases.add(lease.quota_dir)
 
 
@@ -373,7 +378,9 @@ class _BatchOverlay:
     """A `KeyReader` that overlays the changes of a batch's earlier entries on the stored keys.
 
     Each entry must see the effects of the earlier ones, as it did on the mount, but `Partition.scan` does not see
-    buffered changes. A scan here must stay within one kind of key and one inode, and sees only changes of slices.
+    buffered changes. A scan here must stay within one kind of key and one inode. It sees only changes of slices (the
+    records of a file's written ranges), because those are what journaled commands scan. A key consists of the partition
+    prefix (8 bytes), the kind (1 byte), the inode number (8 bytes) and further fields.
     """
 
     def __init__(self, stored: KeyReader) -> None:

@@ -6,8 +6,9 @@ space to which the store can grow. At that allowance the directory's writes wait
 without the usual delays. The allowance shrinks as the store fills, so any number of directories together leave free
 space for the others.
 
-Deleted files cannot be freed while a mount is out of contact. They count only beyond the directory's quota, or beyond
-the store's room if that is less.
+Deleted files are freed only after every mount has reported which of them it still has open. So that a mount that is out
+of contact does not stop writes at once, they count towards the allowance only beyond the directory's quota, or beyond
+the store's room if that is less. The part that counts is their *excess*.
 
 Snapshots reserve no space. A directory that exceeds its quota because of its snapshots therefore cannot write to the
 last 15% of the store.
@@ -116,6 +117,7 @@ class StoreState(msgspec.Struct, array_like=True):
         usage: The partition's `SpaceUsage.total` at that report, plus what other partitions have freed since.
         reported_at: The time of that report, or None if there has been none.
         reported_wall: The leader's wall-clock time at that report.
+        last_orphan_scan: The time at which the worker last collected the objects that no metadata refers to.
         full_until: The time until which the store counts as nearly full because it has refused an object.
         usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals, adjusted likewise.
         holds: The start and end times of the periods in which unreferenced objects are kept for a metadata dump.
@@ -259,7 +261,10 @@ def _reclaimable(usage: SpaceUsage) -> int:
 
 
 def _worth_waiting_for(usage: SpaceUsage, free: int | None) -> int:
-    """Return the reclaimable bytes, without the hidden ones if the store has no room to compact them."""
+    """Return the reclaimable bytes, without the hidden ones if the store has no room to compact them.
+
+    Compaction writes a new object, of up to OBJECT_SIZE bytes, before the old ones can be deleted.
+    """
     return usage.pending if free is not None and free < OBJECT_SIZE else _reclaimable(usage)
 
 
@@ -343,7 +348,11 @@ def _missing_room(partition: Partition, store_room: int) -> int:
 
 
 def _stays_nearly_full(usage: SpaceUsage, missing_room: int) -> bool:
-    """Return whether room is still missing, given that deleted files free nothing if the snapshots have them."""
+    """Return whether the store stays nearly full after the worker has freed all that it can.
+
+    `_missing_room` assumes that collecting a deleted file frees its bytes, which is wrong if a snapshot refers to them.
+    The overlap is not recorded, so this takes the worst case: as many of the directory's deleted bytes as are shared.
+    """
     return missing_room + min(usage.unlinked, usage.shared) > 0
 
 
@@ -376,7 +385,10 @@ def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
 
 
 def request_space(partition: Partition, session: int, request: RequestSpace) -> RequestSpaceReply:
-    """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
+    """Record that the store has refused an object, and reply whether waiting for free space is worthwhile.
+
+    It is if the store can grow, or if a worker has reported recently and has something to free.
+    """
     store = _load(partition)
     now = partition.state.clock
     _mark_full(partition)
@@ -409,6 +421,7 @@ def _make_room(partition: Partition, tenant: str) -> bool:
     # negative one is not reused for a tenant that is not yet marked as refused, because its own trash may help.
     if now < store.can_free_until and (store.can_free or tenant in _refused_tenants(partition)):
         return store.can_free
+    # If nothing else can be freed, the tenant's own protected trash is all that remains.
     if not (can_free := recoverable_bytes(partition) > 0):
         can_free = bool(_excess_trash(partition, [tenant]))
         # Marking the tenant allows its protected trash to be purged, so do that only if the store still seems full. The
@@ -443,6 +456,7 @@ def trash_to_purge(partition: Partition) -> trash_shares.Excess | None:
 
     Returns None if there is no shortage, or no trash that may be purged.
     """
+    # Trash beyond the shares is purged to restore the reserve. Protected trash is purged only for refused writes.
     if not (needed := _shortfall(partition, with_reserve=True)):
         return None
     if not (excess := _excess_trash(partition)):
@@ -547,6 +561,7 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
             refused = _stays_nearly_full(usage, missing_room)
         directories.append(DirectorySpace(ino, usage, is_urgent, throttled, refused))
     return SpaceReply(
+        # The total is expensive to compute, so only the first page has it.
         usage=SpaceUsage() if query.first else _total_usage(partition),
         capacity=store.capacity,
         limit=store.limit,
