@@ -105,6 +105,7 @@ def objects(context: PlanContext) -> list[Manifest]:
     if settings.etcd.external:
         return []
     ports = {"client": settings.etcd.client_port, "peer": settings.etcd.peer_port, "http": 2381}
+    # `etcd_has_two_voters` is already true if the next membership change will lead to two voters.
     max_unavailable = int(not context.etcd_has_two_voters)
     # Members with host directories are covered by the shared budget in `disruption_budget`.
     own_budget = (
@@ -114,7 +115,10 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    """Plan the members' StatefulSets and ConfigMap, and at most one membership change."""
+    """Plan the members' StatefulSets and ConfigMap, and at most one membership change.
+
+    The result says whether etcd serves, and whether all members run with the desired configuration.
+    """
     settings = context.settings
     observed = context.observed
     membership = context.membership
@@ -143,15 +147,19 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         return Progress(False, False)
     if advice := data_adoption.adoption_advice(settings, observed, majority_lost=membership.lost_since is not None):
         plan.wait_for(advice)
+    # `waiting` says why the next change cannot be made yet, if there is such a reason.
     change, waiting = context.etcd_next
     if membership != member_list.load_stored(settings, observed):
-        # Store the member list in this reconcile, and change etcd in a later one. The stored list may still allow a
-        # learner to start without data. As a voter, it could then return without the entries that it has acknowledged.
+        # `membership` includes what has just been observed, and the ConfigMap does not yet. Store it in this reconcile,
+        # and change etcd in a later one. For example, the stored list may still allow a learner to start without data.
+        # If it were promoted now and then lost its disk, it would vote without the entries that it has acknowledged.
         change = None
     elif change is not None and change.step == "defragment":
         # The stored time spaces out the defragmentations of the members.
         membership = replace(membership, defragmented=context.now)
     plan_objects(plan, [_config_map(settings, membership)], observed.objects)
+    # Keep the token of the existing members. The default contains the resource's UID, which changes if the resource is
+    # restored from a backup.
     token = observed.etcd_token()
     trust = _trust(context)
     # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
@@ -165,6 +173,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     # `gate` says why no running member may be restarted now. Two voters are treated like a change in progress, because
     # restarting either would lose the quorum.
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
+    # `known` means that etcd has answered in this reconcile.
     if observed.etcd.known and (change or len(membership.voters) == 2):
         gate = gate or "the etcd membership is changing"
     secrets = [observed.get(Secret, settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
@@ -181,7 +190,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,
     )
-    # A change that leads to two voters waits until the PodDisruptionBudget that forbids their eviction is stored.
+    # If etcd does not have two voters yet but will after this change, wait until the PodDisruptionBudget that forbids
+    # their eviction is stored.
     if change is not None and not (
         context.etcd_has_two_voters and len(membership.voters) != 2 and _budget_changes(plan)
     ):
@@ -231,7 +241,8 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
         context.observed, pods=[pod for name in membership.names for pod in context.observed.pods_of(name)]
     )
     report_readiness(plan, present, "EtcdReady", NAME, "etcd members", counted.ready, counted.desired, quorum, waiting)
-    # With all members ready, `report_readiness` has ignored the message. A full etcd has ready members too.
+    # With all members ready, `report_readiness` has ignored the message, so report it here. That includes an etcd that
+    # has reached its quota, whose members stay ready. The reason SOME_MISSING marks the cluster as degraded.
     if waiting and counted.ready == counted.desired:
         plan.wait_for(waiting)
         if any(kind == NOSPACE for _, kind in context.observed.etcd.alarms):
@@ -297,6 +308,8 @@ def workload(settings: ClusterSettings, name: str, node: str, token: str = "", t
     """
     options = settings.etcd
     labels = names.labels(settings.name, "etcd")
+    # `keep` stops Argo CD from pruning the object that it annotates. `starting` maps environment variables, which
+    # `command` refers to, to keys of the ConfigMap.
     return manifests.render(
         settings,
         "etcd.yaml.j2",

@@ -10,6 +10,10 @@ leader that is merely slow does not receive duplicates.
 
 Start reading at `CopysetClient.call`. A *route* is the cached members and leader of a copyset (see `routing`). The
 *session* provides the access token. Its *generation* rises each time that it is reopened at the MDS.
+
+An attempt without a reply may have been applied. Repeating it is safe because callers number their changes in the
+header, and the copyset applies each number once. The header is encoded anew because the generation may have changed,
+and because some errors call for another number.
 """
 
 from __future__ import annotations
@@ -168,6 +172,7 @@ class CopysetClient:
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
         self.on_watchdog: Callable[[], None] = lambda: None
         self._router.on_change.append(self._on_route_changed)
+        # Lend these connections to the router, which uses them to tell a copyset which members this process can reach.
         self._router.reachability.pools[self._pool] = None
 
     def start(self) -> None:
@@ -364,11 +369,13 @@ class CopysetClient:
             # Unavailable, so this case must come first, or it would count as a failed connection to the server.
             case _ if isinstance(error, _LeaderChanged):
                 return
+            # A snapshot was taken. `pack` learns its number from the error, so the next attempt needs no pause.
             case RetryDecision.REPEAT:
                 return
             case RetryDecision.FAIL:
                 raise error
             case RetryDecision.FENCED:
+                # If the current generation is rejected, another writer has taken over, and all I/O must stop.
                 if generation == self._session.generation:
                     self.fail_all(error)
                     raise error
@@ -478,7 +485,9 @@ class CopysetClient:
             if pending.future is None or pending.future.done() or age < SLOW_AFTER:
                 continue
             leader = pending.route.leader
-            # A later request has already found the new leader.
+            # A later request has already found the new leader. Otherwise the attempt keeps waiting, but counts against
+            # the server's health, and a search starts in the background. If that finds another leader,
+            # `_on_route_changed` ends the attempt.
             if leader and leader != pending.member_id:
                 self._redirect_attempt(pending)
                 continue

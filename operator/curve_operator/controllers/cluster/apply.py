@@ -4,7 +4,8 @@ A failed action does not stop the others. Its error is reported in the status.
 
 Some actions generate keys and certificates. An *authority* is a certificate authority (CA), and its *bundle* has all
 the CA certificates that daemons must trust. The *keyring* holds the keys that sign tokens. A *replacement* exchanges
-the keys of either in several phases; see `_advance_replacement`.
+the keys of either in several phases after a leak; see `_advance_replacement`. A *rotation* is the routine renewal of
+keys that have become old. A cluster has a main CA, and its etcd has a separate one.
 """
 
 from __future__ import annotations
@@ -75,6 +76,8 @@ async def apply_plan(
     """
     if plan.actions:
         current = await kube.get(CurveCluster, settings.name, settings.namespace)
+        # The plan would recreate objects that Kubernetes is deleting with their owner. Another UID means that the
+        # resource has been deleted and created again.
         if current is None or current.uid != settings.uid:
             log.info(
                 "skipping the planned actions because the resource was deleted",
@@ -168,25 +171,32 @@ async def _apply_action(
             scale = {"spec": {"replicas": replicas}}
             await kube.patch(StatefulSet, name, settings.namespace, scale)
         case StoreAuthority(authority=authority):
+            # `action.secret` is empty for the main CA. `authority` is None if the CA does not exist yet or its key is
+            # lost. A new one is then generated, whose bundle keeps the lost CAs (`retired`), so that the daemons'
+            # certificates stay valid.
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
             name = action.secret or settings.ca_secret
-            # Without `authority`, a new CA was generated above, which still trusts the earlier ones (`retired`). The
-            # annotation that records the progress of a replacement is then dropped, so that the replacement begins
-            # again and revokes those too.
+            # A replacement that is under way must also get rid of those lost CAs. With a new CA, drop the record of its
+            # progress, so that it begins again.
             progress = _replacement_annotation(observed.get(Secret, name) if authority else None)
             await _write_secret(kube, settings, name, "ca", values, progress)
         case IssueCertificate():
             if action.keep is None:
+                # If the old certificate is dated in the future, some clock is wrong. The new one then lasts as long as
+                # the old one would have, so that it is valid whichever time is right.
                 old = data(observed.get(Secret, action.secret), "tls.crt")
                 pair = tls.issue(action.authority, action.common_name, list(action.sans), now, replaces=old)
             else:
-                # Only the bundle changes. An empty pair means that the Secret holds nothing but the bundle.
+                # `keep` is the existing certificate and key, so only the bundle changes. Both are empty for a Secret
+                # that holds nothing but the bundle.
                 pair = tls.KeyPair(*action.keep)
             values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
             values = {key: value for key, value in values.items() if value}
             await _write_secret(kube, settings, action.secret, action.component, values)
         case StoreKeyring(document=document, history=history):
-            # `document` and `history` are the present keyring, which is empty in a new cluster.
+            # `document` has the present keys, and is empty in a new cluster. `history` says when each was created and
+            # replaced. The plan has only found that a step of the rotation is due. The step is taken here, because it
+            # may need a random key.
             if not document:
                 ring = keyring.generate(now, secrets.token_bytes)
             else:
@@ -231,6 +241,8 @@ async def _set_admin_state(
     An annotation on the StatefulSet lists the drains that the operator has started. It is written before a drain starts
     and removed only after the drain has been cancelled. Whichever step fails, such a drain can still be told apart from
     one that an administrator started.
+
+    `action.drained` is the new list, or None to leave it unchanged. An empty `action.state` changes only the list.
     """
 
     async def annotate() -> None:

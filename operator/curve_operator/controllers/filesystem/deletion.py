@@ -52,6 +52,9 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
         found.append(f"{len(others)} other file system(s) use the same object store: {names.abbreviate(others)}")
     if guests := sorted({name for each in reported.guests.values() for name in each}):
         found.append(f"{len(guests)} other file system(s) have data in its stores: {names.abbreviate(guests)}")
+    # The MDS may not know everything that is on the volumes, because an older backup of etcd was restored. Either the
+    # volume's label or this resource's status shows that it once held the file system, or the restore has reported file
+    # systems that it has no record of.
     if observed.has_orphaned_data:
         found.append(f"{observed.store_description} may hold the file system's data, but the MDS has no record of it")
     elif reported.found_filesystems and observed.volume:
@@ -92,6 +95,9 @@ def plan_teardown(
 ) -> None:
     """Delete the file system, then its pods, then its volume, and finally remove the finalizer.
 
+    The caller has found no blockers. The *pods* are the object servers, and `observed.objects` their Kubernetes
+    objects. They write to the volume, so they must be gone before it is deleted.
+
     Each call plans the first of these steps that is unfinished. If the cluster cannot be reached, only the Kubernetes
     objects are deleted, and the condition DataRemoved says what remains.
     """
@@ -111,9 +117,11 @@ def plan_teardown(
                 LabelVolume(desired.name, observed.volume.id, DELETED, "the file system is about to be deleted")
             )
         for each in to_delete:
-            # Objects are deleted one by one only from stores other than this resource's volumes. Those are deleted as a
-            # whole, and their object servers may not be running. An unfinished creation may never have reached its
-            # store, so its objects are left too.
+            # A file system's data objects are normally deleted one by one. That is skipped for the stores on this
+            # resource's volumes (for which `store_number` is not None), because those are deleted as a whole, and their
+            # object servers may not be running. If all its stores are of that kind, or if its creation is unfinished
+            # and may never have reached a store, no objects are deleted at all. The last argument below lists the
+            # stores to skip otherwise.
             stores_on_volumes = tuple(
                 key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None
             )
@@ -145,14 +153,15 @@ def plan_teardown(
             text += (
                 f"; {observed.store_description} also remains: use `curve volume release`, then `curve volume delete`"
             )
+        # An MDS that is merely unreachable would have blocked an unconfirmed deletion, so the cluster itself is gone.
         if own_store and not desired.confirmed:
             text = (
                 f"the cluster is gone, so {observed.store_description} is kept. "
                 "A cluster that is recreated from the same disks will find the data there"
             )
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
-    # This resource's file system has been deleted by now, so one that the MDS still lists under this name is another.
-    # Its data may be on the volumes, which are therefore kept unless the deletion is confirmed.
+    # While the MDS lists this resource's own file system, the function returns above. One that is still listed under
+    # this name is therefore another. Its data may be on the volumes, which are kept unless the deletion is confirmed.
     name_conflict = reported.record is not None and not desired.confirmed
     for item in reversed(list(observed.objects)):
         plan.add(Delete(type(item), item.name, "the file system is being deleted"))

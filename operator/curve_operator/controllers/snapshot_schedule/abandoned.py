@@ -12,7 +12,11 @@ A snapshot is abandoned in two cases, and expires when that has lasted for its s
   content and the data, if the class allows that. The policy stays Retain until then, so a tenant never triggers the
   deletion of a backup.
 
-A backup that its own schedule has deleted ends in the second case too, but `LABEL_EXPIRED` lets it expire at once.
+A *backup* is a snapshot whose data is in the backup target. If a schedule deletes an old one's VolumeSnapshot under
+the policy Retain, that is the second case too, but `LABEL_EXPIRED` lets it expire at once.
+
+The *class* is the snapshot's VolumeSnapshotClass, in which an administrator sets two rules: `minimum_days`, the age
+before which a ready snapshot never expires, and `delete_expired`, which allows expiry to delete data despite Retain.
 
 There are two exemptions from expiry. An administrator can set `ANNOTATION_NEVER_EXPIRE`. A tenant can remove the
 schedule's label from the VolumeSnapshot, which a sweep records on the content as `FOREVER`.
@@ -74,7 +78,10 @@ class Content:
 
 
 Managed = Mapping[tuple[str, str], Collection[str] | None]
-"""By namespace and name, the classes whose snapshots a schedule manages, or None if they must all be left to it."""
+"""The classes whose snapshots each schedule manages, by the schedule's namespace and name.
+
+None means that the schedule is suspended or that its classes are unknown. All its snapshots are then left alone.
+"""
 
 
 @dataclass(frozen=True)
@@ -190,6 +197,7 @@ def plan_sweep(
     result = SweepPlan()
     for each in selection.contents:
         keep = _keep_of(selection.observed, each)
+        # This stays empty, which removes the annotation and resets the count, unless the snapshot is abandoned now.
         abandoned = ""
         # An empty value stands for the default. Any other value that is not a number prevents expiry.
         if _DAYS.fullmatch(keep or "0") and _is_abandoned(selection, classes, managed, each):
@@ -212,9 +220,9 @@ def _is_expiry_confirmed(content: Content, minimum_days: int, ages: Ages) -> boo
 
     The schedule has decided from the VolumeSnapshot, which a tenant can influence, so the content is checked too.
     """
-    # If the schedule took this complete backup for a failed one, it has completed since or a tenant has provoked an
-    # error, and it stays like any abandoned one. The minimum age is checked again with the content's class, because a
-    # tenant can change that of the VolumeSnapshot.
+    # The backup is complete, so it goes at once only if the schedule has expired it as "ready". The label "failed"
+    # means that it has completed since, or that a tenant has provoked an error, so it waits like any abandoned one. The
+    # minimum age is checked again with the content's class, because a tenant can change that of the VolumeSnapshot.
     if content.ready:
         return content.expired == "ready" and ages.has_reached(content.created, minimum_days)
     # The backup has never completed, so nothing is lost.

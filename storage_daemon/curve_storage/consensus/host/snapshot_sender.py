@@ -8,6 +8,7 @@ If clients write faster than the rate limit, a member would need one snapshot af
 third consecutive snapshot on, each may go twice as fast as the previous one.
 
 The entries that the log keeps for a receiver are said to be *pinned*. Most state here is kept by (group, member).
+`group.raft` becomes None if the replica is found corrupt, which can happen during any `await`.
 
 Start reading at `SnapshotSender._run`. A transfer (`_transfer`) has three steps:
 
@@ -69,7 +70,8 @@ class BeginReply(msgspec.Struct, frozen=True):
 
     Attributes:
         needed: Whether the receiver needs the snapshot.
-        next: The number of the piece that it expects next.
+        next: The number of the piece that it expects next. The sender does not need it: it repeats its unacknowledged
+            piece, and the receiver ignores a duplicate and rejects a gap.
         commit: If the snapshot is not needed, the index up to which the receiver durably has the leader's entries.
         held: The data that the receiver already has (see `SnapshotSink.held`).
     """
@@ -253,8 +255,8 @@ class SnapshotSender:
             log.info("snapshot sent", group=group.id, member=member_id, index=source.index, pieces=number)
             self._count_snapshot(group.id, member_id)
             return msgspec.msgpack.decode(done.meta, type=CommitReply).index
-        # The source could not keep up with the writes, perhaps because of the rate limit. Counting this attempt as a
-        # snapshot raises the limit for later ones.
+        # A source that streams changes raises this if they arrive faster than it can send them, perhaps because of the
+        # rate limit. Counting this attempt as a snapshot raises the limit for later ones.
         except Overloaded:
             self._count_snapshot(group.id, member_id)
             raise
@@ -344,8 +346,9 @@ class SnapshotSender:
                     reply = await self._try_resume(begin, member_id)
                 if not reply.needed:
                     raise Aborted("the receiver no longer needs this snapshot", where=f"member {member_id}")
-                # The receiver has restarted and now holds different data than this transfer assumed. It would accept
-                # the first piece, but keep chunks that are now stale or deleted.
+                # The source has left out what the receiver held at the start. A restarted receiver begins the transfer
+                # anew, possibly with other data. It would reject a later piece as out of order, but accept the first,
+                # and then keep chunks that are now stale or deleted.
                 if reply.held != held:
                     raise Aborted(
                         "stopped sending the Raft snapshot because the receiver has restarted",
@@ -400,6 +403,7 @@ class SnapshotSender:
             group = self._host.engine.groups.get(group_id)
             raft = group.raft if group is not None else None
             progress = raft.progress.get(member_id) if raft is not None else None
+            # `match` is the last index that the member has stored. It may lack the newest entry and still count.
             caught_up = progress is not None and raft is not None and progress.match + 1 >= raft.log.last
             # There is no progress record if the member has left the group, or if this replica no longer leads it.
             if progress is None or caught_up or now > until:

@@ -79,14 +79,15 @@ class Leadership:
         self.commit_due = False
         """Whether the commit index may be able to advance."""
         self._config_committed = 0
-        """The commit index before it last advanced, with which `commit` detects a newly committed membership."""
+        """The commit index that `commit` saw last. A membership entry above it has not been handled as committed."""
 
     # --- begin and end -----------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Start leading by appending a no-op, which allows entries of earlier terms to commit (dissertation §3.6.2)."""
         self.since = self.active_at = self.clock.now
-        # Forget the `no_lease_before` of an earlier term, which may lie in the future after a transfer.
+        # Only replies to messages stamped after `lease_floor` give a lease. A transfer in an earlier term may have left
+        # it in the future. It can be cleared, because `record_reply` ignores replies to messages from before now.
         self.reads.lease_floor = 0
         self.replication.begin()
         self._append(NOOP, b"")
@@ -105,7 +106,8 @@ class Leadership:
     def wake(self) -> None:
         """Resume leading after an idle period without heartbeats.
 
-        Replies from before it do not extend the leader lease.
+        The lease and the quorum check start afresh. Only replies to new messages give a lease, and the silence during
+        hibernation does not count as a lost quorum.
         """
         self.since = self.active_at = self.clock.now
         self.reads.no_lease_before(self.clock.stamp())
@@ -120,7 +122,7 @@ class Leadership:
 
     @property
     def has_quorum_without_self(self) -> bool:
-        """Whether the other responsive members form a quorum without this one."""
+        """Whether the other responsive members form a quorum, so that this one may resign if its disk hangs."""
         since = self.clock.now - self.config.election_timeout
         responsive = [member_id for member_id, progress in self.replication.progress.items() if progress.active > since]
         return has_quorum(self.log.membership, responsive)
@@ -129,6 +131,8 @@ class Leadership:
         """Abort a transfer or membership change that has timed out. Called before each round of heartbeats."""
         if self.clock.now >= self.transfer.deadline:
             self.transfer.end()
+        # This abandons a change whose new member (a *learner*, which does not vote yet) is stuck. It returns True
+        # whenever the next step may be due, whether or not it has abandoned the change.
         if self.change.check_learners():
             self.drive_change()
 
@@ -209,8 +213,9 @@ class Leadership:
     def record_reply(self, message: Message) -> Progress | None:
         """Record that a follower has replied, and to which of the leader's stamps, and return its progress.
 
-        Returns None if the sender is not a member, or if the reply may come from a replica that has since been
-        replaced.
+        Returns None if the sender is not a member, or if the reply answers a message from before this leader began to
+        track it. The member may have been removed and added again since, so that its new replica is empty although the
+        old one has acknowledged entries.
         """
         progress = self.replication.progress.get(message.src)
         if progress is None or message.stamp < progress.created_stamp:
@@ -229,7 +234,8 @@ class Leadership:
         if message.reject:
             self.replication.after_rejection(message, progress)
             return
-        # Unless the append was rejected, `hint` is the duration of the lease that the follower grants.
+        # Unless the append was rejected, `hint` is the duration of the lease that the follower grants. It is reported
+        # because it differs from the leader's while a new configuration is rolled out, and the shorter one applies.
         progress.lease = message.hint
         if progress.record_ack(message.index):
             self._on_match(message.src)
@@ -332,6 +338,7 @@ class Leadership:
         if self.out.member_id not in self.log.membership.voters and self.change.committed_since(previous):
             self.change.state = DONE
             return False
+        # A joint membership, which has both the old and the new voters, must be completed whoever has started it.
         if self.change.state == RUNNING or self.log.membership.outgoing:
             self.drive_change()
         return True
@@ -347,7 +354,10 @@ class Leadership:
                 replication.send_heartbeat(member_id, progress)
 
     def broadcast_final_commit(self) -> None:
-        """Send the commit index to all members before this leader, which has been removed, steps down."""
+        """Send the commit index to all members before this leader, which has been removed, steps down.
+
+        The message is an append without entries. No further heartbeat will tell them that the removal is committed.
+        """
         log = self.log
         for member_id in self.replication.progress:
             self.out.send(APPEND, member_id, log.last, log.last_term, log.commit, self.clock.stamp(), False, [])

@@ -92,7 +92,8 @@ class OrphanReport:
 async def end_abandoned_sessions(cluster: Cluster, session: MaintenanceSession, partition_inos: list[int]) -> None:
     """End the sessions that have gone silent and are not mounts at the MDS, such as those of crashed workers.
 
-    Raises CurveError.
+    Otherwise their uncommitted objects would never become orphans. A silent mount that the MDS knows is left alone,
+    because its node may return and commit its journal. Raises CurveError.
     """
     name = session.filesystem.name
     for partition_ino in partition_inos:
@@ -115,6 +116,8 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
         CurveError: The metaservers or one of the object stores are unavailable.
     """
     partition_inos = list(session.metadata.partition_inos)
+    # Size the Bloom filters from the number of files and the amount of data, which together estimate the number of
+    # objects. A filter that is too small only lets more orphans survive, or more missing objects go unnoticed.
     size = 0
     for partition_ino in partition_inos:
         totals = (await session.metadata.query(partition_ino, DescribePartition())).totals
@@ -131,6 +134,7 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
         report.bytes += sum(orphans.values())
     if not dry_run:
         for partition_ino in partition_inos:
+            # This stores the time of the scan, so that the schedule survives a restart of the worker.
             await session.metadata.execute(partition_ino, RecordOrphanScan())
     return report
 
@@ -169,7 +173,9 @@ class _Scan:
     async def run(self) -> OrphanReport:
         """Fill `candidates`, and return a report of the objects that are kept. Raises as `collect`."""
         for number in self._partitions:
-            # A referral is the entry of the root directory that leads to a quota directory in another partition.
+            # A referral is the entry of the root directory that leads to a quota directory in another partition. A
+            # missing one is a sign of damaged metadata. A partition is addressed by an inode number, whose high bits
+            # are the partition's number.
             for _, what in await fsck.find_missing_referrals(self._metadata, number << INO_BITS | ROOT_INO):
                 self._add_problem(what)
             async with aclosing(self._read_references(number)) as references:
@@ -177,6 +183,8 @@ class _Scan:
                     for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
                         self._referenced.add(name)
         self._raise_for_problems()
+        # Fetch the current list of stores, and check by their markers that they belong to this file system. In a wrong
+        # store, the objects of another file system could be taken for orphans.
         self._stores.update((await self._metadata.query(ROOT_INO, GetStores())).stores)
         await self._stores.check_all()
         for store_id in self._stores.table.active:
@@ -264,8 +272,9 @@ class _Scan:
                 await view.open()
                 found = [value async for pairs in view.read([(key, key + b"\0")]) for _, value in pairs]
             self._sessions[number, session_id] = sessions.decode(found[0]) if found else MountSession()
-        # An unknown session may have just started, so it counts as a new one, which may commit anything. A remembered
-        # session is safe to use, because what a session may commit only ever shrinks.
+        # A session without a record may have just started, so it counts as a new one, which may commit anything. A
+        # cached record may be old, but errs only towards keeping objects, because what a session may commit only
+        # shrinks.
         return not self._sessions[number, session_id].may_commit(int(parts["number"]))
 
     async def _confirm(self, reference: _Reference) -> None:
@@ -274,8 +283,8 @@ class _Scan:
         if (objects := file_slice.objects) is None:
             return
         for block, name in enumerate(objects.names(ino, file_slice.length)):
-            # The name is kept in all stores, because a drain may have copied the object. Even the copy of a cancelled
-            # drain thus becomes an orphan only when its slice is gone.
+            # Spare this name in every store, because a drain may have copied the object to another. The copy of a
+            # cancelled drain thus becomes an orphan only when its slice is gone.
             for candidates in self.candidates.values():
                 candidates.pop(name, None)
             # Garbage may have been deleted already, and the object of a new slice may be newer than the listing.

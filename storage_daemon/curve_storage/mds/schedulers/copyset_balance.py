@@ -8,8 +8,9 @@ deleted its replica yet, and cannot join again until it has. A member is *lost* 
 such a replica is rebuilt, and not moved. The *suspect* copysets include all that may need a new member, so only they
 are searched for drains, zone violations and missing replicas.
 
-A disk's *share* is the bytes that it would hold if the pool were full, which is normally its capacity. Its *load* is
-its number of copysets, and its *quota* is the load that corresponds to its share.
+A disk's *share* is the bytes that it would hold if the pool were full, which is its capacity unless the rules for zones
+leave a part unusable, as in a zone that is much larger than the others. Its *load* is its number of copysets, and its
+*quota* is the load that corresponds to its share.
 """
 
 from __future__ import annotations
@@ -266,6 +267,7 @@ class _Balancer:
     ) -> list[Step]:
         """Plan at most one move from each source. Both lists begin with the most urgent chunkservers."""
         view = self._view
+        # Targets to which moves have failed come last. The sort is stable, so the others stay in order of urgency.
         targets = sorted((t for t in targets if view.can_receive(view.nodes[t])), key=self._failures.__getitem__)
         sources = [source for source in sources if source not in self._leaving]
         if not sources or not targets:
@@ -276,7 +278,9 @@ class _Balancer:
         position = {target: number for number, target in enumerate(targets)}
 
         def candidates(source: int) -> Iterator[int]:
-            # If there are only as many zones as replicas, a replica can move only within its zone.
+            # Take some targets from the source's own zone even if others are more urgent: if there are only as many
+            # zones as replicas, a replica can move only within its zone. `can_receive` is checked again, because the
+            # moves that were planned in the meantime may have made a target busy.
             zone = view.nodes[source].zone
             own = in_zone.get(zone, ())
             others = (t for t in targets if view.nodes[t].zone != zone)
@@ -322,6 +326,8 @@ class _Balancer:
                 rated.append((failures, view.groups[key].leader == source, rating, key))
         for *_, key in sorted(rated):
             if self._may_move(view.groups[key], source, target):
+                # This check scans all copysets of both disks, so it comes last. If it fails, no other copyset can pass
+                # it either.
                 return view.groups[key] if self._is_settled(source) and self._is_settled(target) else None
         return None
 
@@ -331,9 +337,9 @@ class _Balancer:
             return False
         if group.place != self._place or not _keeps_zones(view, group, source, target):
             return False
-        # The move is optional, so leave room for the replica to grow and for errors in its size.
+        # The move is optional, so be cautious. Take the larger of the reported size and an estimate from the source's
+        # used space, and require room for twice as much, because the replica may grow.
         size = max(view.sizes((group.key,)), view.nodes[source].size_of(group))
-        # The target must have space for two replicas of this size.
         return _keeps_servers(view, group, source, target) and view.has_free_space(target, size, 2)
 
     def _is_settled(self, node: int) -> bool:
@@ -351,7 +357,8 @@ class _Balancer:
 def _replace(view: ClusterView, group: CopysetView, old: int, target: int, why: str) -> Step:
     """Return the step that replaces member `old` with `target`.
 
-    If `old` is the leader, return a leader transfer first, so that writes do not have to wait for an election.
+    If `old` is the leader, return a leader transfer instead, so that writes do not have to wait for an election. The
+    move is not remembered. A later run plans it again, and then finds that `old` is a follower.
     """
     if group.leader == old:
         successors = [m for m in view.alive(group) if m != old and not view.nodes[m].draining]

@@ -110,7 +110,9 @@ class FactRecorder:
         self._tables = context.tables
         self._caller = caller
         self._locks = KeyedLocks()
-        # The digest of what this term has recorded for each volume. It is empty while the outcome is unknown.
+        # The digest of the facts that this MDS has recorded for each volume since it became leader. It is empty from
+        # the start of a send until a home confirms it: a request that timed out may still have been committed, so even
+        # a return to the previous facts must be sent.
         self._recorded: dict[int, bytes] = {}
         # The number of deleted pools at the last run. It starts at -1, so that the first run examines all volumes.
         self._deleted_pools = -1
@@ -143,6 +145,7 @@ class FactRecorder:
         )
 
     def _has_lost_all_disks(self, volume: int) -> bool:
+        """Return whether this is a local volume whose pool has lost all its replicas, so that retries are useless."""
         entry = self._tables.entries.get(volume)
         pool = self._tables.pool_named(entry.pool) if entry else None
         return pool is not None and all(map(self._context.is_lost_local, self._tables.pool_copysets.get(pool.id, ())))
@@ -172,7 +175,9 @@ class FactRecorder:
         """
         tables = self._tables
         changed = self._tables.changed_facts
-        # A directory is part of many paths, and a deleted pool takes homes with it.
+        # `changed` is the set of entries to examine, to which the tables add with every change. All volumes are added
+        # if a directory has changed, because it is part of many paths, and if a pool has been deleted, because that
+        # takes homes with it. Homes without an entry belong to volumes whose removal is unfinished.
         directories = [each for each in changed if each in tables.entries and tables.entries[each].directory]
         if directories or self._deleted_pools != len(tables.deleted_pools):
             self._deleted_pools = len(tables.deleted_pools)
@@ -191,6 +196,7 @@ class FactRecorder:
                 await gather_all([self._finish_removal(volume) for volume in volumes])
 
     async def _catch_up(self, volume: int) -> None:
+        # Discard it before sending, so that a change in the meantime adds it again.
         self._tables.changed_facts.discard(volume)
         is_done = False
         silent = set[CopysetKey]()
@@ -281,7 +287,11 @@ class FactRecorder:
         return chosen
 
     def _is_available(self, key: CopysetKey) -> bool:
-        """Return whether a copyset can commit. Its members have then also confirmed that the metadata is current."""
+        """Return whether a copyset can commit.
+
+        Its leader's heartbeat has then been accepted, which includes a check that etcd is not older than what that
+        chunkserver has seen. An MDS with outdated metadata must not overwrite newer facts.
+        """
         record = self._tables.copysets.get(key)
         if record is None or self._context.is_lost_local(key):
             return False
@@ -292,7 +302,8 @@ class FactRecorder:
         """Delete the copies of a volume's metadata from the copysets, and block new ones while the caller deletes it.
 
         A copyset that is unavailable may be lost, so its copy is left for `run_once` to delete. Until then, the other
-        copysets remember the removal, so that a restore does not bring the volume back from that copy.
+        copysets that were told to delete the volume keep it marked as deleted, so that a restore does not bring it back
+        from that copy.
         """
         async with self._locks.hold(volume):
             is_done = await self._delete_facts(volume, timeout)
@@ -302,6 +313,7 @@ class FactRecorder:
                 self._removed.add(volume)
 
     async def _finish_removal(self, volume: int) -> None:
+        # A volume that has an entry is in use, so its facts must stay.
         if volume in self._tables.entries or await self._delete_facts(volume, _TIMEOUT_SECONDS):
             self._removed.discard(volume)
 

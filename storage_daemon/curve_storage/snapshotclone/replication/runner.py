@@ -189,7 +189,8 @@ class Runner:
                 points=tuple(sorted(local.points)),
                 incomplete=local.incomplete.label.id if local.incomplete else None,
                 preserved=settings.preserved,
-                # Naming a point that it once had tells the peer that its writes are safe here, so it may be given up.
+                # The peer lets its head be overwritten only if this site names that point, which proves that the data
+                # here continues from it. Points that the peer may have are therefore still named after their deletion.
                 deleted_points=tuple(sorted(record.shared_points - local.points.keys())),
                 offer=self._offer,
                 damage=self._damage,
@@ -206,11 +207,14 @@ class Runner:
                 for key, point in local.points.items()
                 if any((each.volume_id, each.sn) in being_read for each in point.snapshots.values())
             ),
+            # `local.content` returns a volume's mark, which only a held volume has.
             is_held=any(map(local.content, record.members)),
             is_in_use=any(map(is_in_use, volumes)),
             is_at_head=bool(local.points)
             and set(map(local.content, record.active.values())) == {AtPoint(max(local.points))},
             is_demotion_interrupted=local.is_demotion_interrupted(),
+            # An incomplete point that has some snapshots was complete once. One without any was received, but its
+            # snapshots have not been taken yet.
             has_lost_volume=bool(local.incomplete and local.incomplete.snapshots),
             is_empty=not volumes,
             is_due=self._seconds_until_due <= 0,
@@ -273,7 +277,8 @@ class Runner:
                 self.transfer = None
             if not isinstance(action, decide.Publish):
                 self._acted_at = self._clock.monotonic()
-            # Any other action may have changed the volumes, so they must be read before the next decision.
+            # Publishing and sending only read the volumes. Any other action may have changed them, so they must be read
+            # before the next decision.
             if not isinstance(action, decide.Publish | decide.Send):
                 self._observed_at = -math.inf
         self._check_store()
@@ -292,7 +297,11 @@ class Runner:
         return state
 
     def _check_store(self) -> None:
-        """Raise the error with which reading the other site's state has failed, if it has."""
+        """Raise the error with which reading the other site's state has failed, if it has.
+
+        `peer` then still has an earlier state, on which no point may be taken, sent or received. Actions that are
+        local, such as a forced promotion, skip this check.
+        """
         if self._read_error and not self.is_removed:
             raise self._read_error
 
@@ -379,6 +388,8 @@ class Runner:
             case decide.Preserve(point):
                 await local.preserve(local.all_points[point])
                 await local.save(local.record.with_preserved_point(point))
+            # The forced promotion or demotion is finished or impossible. Later changes of the role are ordinary ones
+            # again.
             case decide.EndForce():
                 await local.save(local.record.with_settings(is_forced=False))
             case decide.Promote(point, term):
@@ -396,7 +407,11 @@ class Runner:
         return int(self._clock.wall() * 1000)
 
     async def _reserve(self, number: int) -> PointId:
-        """Return a new ID. Its number is stored first, so that a delayed snapshot never outranks a later one."""
+        """Return the ID for a new point, after storing its number.
+
+        A request for snapshots that has timed out may still complete. The next point gets a higher number even after a
+        crash, so the delayed one never counts as newer.
+        """
         await self.local.save(replace(self.local.record, last_number=number))
         return PointId(number, self.local.record.settings.id, secrets.token_hex(4))
 
@@ -419,6 +434,7 @@ class Runner:
             return
         # Volumes that are not part of this point leave the replication.
         await local.retire_others(local.points[point].snapshots)
+        # The writes of any later point are no longer in the volumes, so the record must stop naming such points.
         record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms))
         # The other site may fall back to this point if it loses a later one. It then accepts new changes only if this
         # site's state still names the point, even after deleting it.

@@ -13,6 +13,9 @@ The receiver *marks* each volume at the MDS with what it contains: nothing (`Emp
 changes up to some offset. A later attempt continues from that mark.
 
 Each object is handled while holding a *slot*. All replications share the slots, which limit the memory in use.
+
+A standby volume that is *retired* leaves the replication: it becomes an ordinary volume, or is deleted if it is empty.
+To *revert* a volume is to rewrite its blocks until it equals a point, or to empty it if no point is given.
 """
 
 from __future__ import annotations
@@ -89,8 +92,10 @@ class Transfer:
         offer_id = format.derive_id(order.point, order.base)
         point = local.points[order.point]
         bases = local.points[order.base].snapshots if order.base else {}
+        # The list of uploaded objects is cached. After a report of damage, it may name objects that are gone.
         if damage:
             self._bucket.forget_listing()
+        # Delete the uploads of other offers. The result has the sizes of this offer's objects, by name.
         stored = dict(await self._bucket.keep_only(offer_id))
 
         async def send_volume(uid: str, snapshot: Snapshot) -> OfferedVolume:
@@ -99,11 +104,13 @@ class Transfer:
             _, key = point.label.volumes[snapshot.volume_id]
             member = local.record.active.get(uid)
             # `base_sn` is the number of the snapshot to compare with, or 0 for a full copy. Snapshots can be compared
-            # only within one local volume, and in the base, the UID may have belonged to another.
+            # only within one local volume. The UID may have had another in the base, if its member has left and been
+            # created again since.
             base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
             if not base_sn:
                 self.full_keys.append(key)
-            # A repair starts at the damaged object. `start` is None if this volume needs none.
+            # A repair starts at the damaged object, because the receiver has read the earlier ones. `start` is None if
+            # this volume needs none. `intact` lists the objects that are not uploaded again.
             start = damage.offset if damage and damage.uid == uid and damage.offset < snapshot.size else None
             if start is not None:
                 stored.pop(format.changes_name(offer_id, uid, start), None)
@@ -141,6 +148,7 @@ class Transfer:
             name = format.changes_name(offer_id, uid, batch.start)
             if not (size := stored.get(name)):
                 async with self._bucket.store.hold_slot(self._state):
+                    # This counts the bytes towards the rate limit, which delays later transfers.
                     self._bucket.store.charge(batch.size)
                     size = await self._bucket.write_changes(name, Changes(batch.end, await blocks.read(reader, batch)))
                 self._on_progress()
@@ -177,6 +185,7 @@ class Transfer:
         self.full_keys = [each.key for each in offer.volumes if each.is_full]
         # The volumes of this site's newest point stay until the new one is complete, because a failover needs them.
         await local.retire_others([*uids, *(local.points[max(local.points)].snapshots if local.points else ())])
+        # Create the volumes that are missing at this site, and extend those that are too small.
         members = [await local.provide(each) for each in offer.volumes]
         await gather_or_cancel(
             self._receive_volume(offer, offered, member, None if offered.is_full else base)

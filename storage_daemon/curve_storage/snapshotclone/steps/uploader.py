@@ -150,7 +150,7 @@ class Uploader:
         checkpoint: What earlier attempts have uploaded.
         unusable: The packs of those two that are damaged, missing or being retired. Their pieces are uploaded again.
         take_turn: Lets waiting backups upload, and returns when this one may go on. It follows periodic checkpoints.
-        stores_checkpoints: Whether to store checkpoints, each of which replaces the previous one.
+        stores_checkpoints: False in a second pass, whose checkpoints would replace the complete one of the first pass.
     """
 
     def __init__(
@@ -183,7 +183,10 @@ class Uploader:
         self._loaded: dict[bytes, list[Piece]] = {}
         """The pieces of the stored pages that were read for the previous page, by the digest of their list."""
         self._recent: dict[bytes, Piece] = {}
-        """The pieces that were added since the last checkpoint, by digest."""
+        """The pieces that were added since the last checkpoint, by digest, so that repeated content is stored once.
+
+        Each checkpoint empties it, which limits its memory. A duplicate that is missed only costs space.
+        """
         self._current: _PageInProgress | None = None
         self._pack_numbers = itertools.count()
         self._open: dict[tuple[bytes, int], PackBuilder] = {}
@@ -196,6 +199,8 @@ class Uploader:
         neighbours = self._neighbourhoods[source.content].advance(source.key)
         page = self._earlier.get(format.lookup_of(source.identity))
         if page is None or not self._can_share_page(page, source):
+            # A page that was found but cannot be shared whole, as when one of its packs is unusable, may still have
+            # pieces that can.
             similar_pages = [*neighbours, *self._interrupted]
             if page is not None:
                 similar_pages.append(page)
@@ -268,6 +273,7 @@ class Uploader:
         for position, each in enumerate(wanted):
             old = known.by_lookup.get(format.lookup_of(each.identity))
             if old and old.hint == format.make_hint(each.identity, old.digest) and self._can_share(old):
+                # `number` is the piece's place in a volume, or 0 in a directory. It is not part of the content.
                 pieces[position] = replace(old, number=each.number)
             else:
                 changed.append(position)
@@ -284,6 +290,7 @@ class Uploader:
                 # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.
                 await self._run.advance(0)
 
+        # After an error, `_current` deliberately stays set, so that `write_checkpoint` can save the finished pieces.
         self._current = _PageInProgress(source, pieces)
         await gather_or_cancel(work() for _ in range(self._run.context.config.parallel_chunks))
         self._current = None
@@ -302,7 +309,8 @@ class Uploader:
         def find(digest: bytes) -> Piece | None:
             """Return a stored piece with this content that can be shared. Zeros need no copy."""
             old = self._recent.get(digest) or known.by_digest.get(digest)
-            # Metadata must not share a piece that has only one copy, nor data one that has two.
+            # The number of copies also decides the kind of pack (see `_add_blobs`), so equal content is shared only
+            # within one kind. In particular, metadata never relies on a single copy.
             if old is not None and len(old.blobs) in (0, copies) and self._can_share(old):
                 return old
             return None

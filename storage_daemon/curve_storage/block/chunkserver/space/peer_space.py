@@ -1,9 +1,9 @@
 """Exchange free-space information between chunkservers, in a 16-bit notice that their frames carry.
 
-A leader admits writes on behalf of all members, and a write is already acknowledged when a follower finds that it has
-no space for it. Each chunkserver therefore advertises how many new chunks it can take. When it has too many deferred
-writes, it also advertises that it accepts only writes to chunks that have a file, or no writes at all if its file
-system rejects even those.
+A leader admits writes on behalf of all members. A write is acknowledged once it is in the Raft logs, but takes space in
+a chunk file only when it is applied, which is too late for a follower to reject it. Each chunkserver therefore
+advertises how many new chunks it can take. When it has too many deferred writes, it also advertises that it accepts
+only writes to chunks that have a file, or no writes at all if its file system rejects even those.
 
 A *deferred write* is a committed write that a replica keeps in memory, because its disk has no space for it. A
 chunkserver with too many of them is *backlogged*. The *pool* is its stock of preallocated chunk files, and is
@@ -71,7 +71,8 @@ class OfflineMembers:
             return 0
         # _EXISTING_FILES_ONLY needs no case of its own, because its count of 1 means that no file is free.
         files = notice & _FILE_COUNT_MASK
-        # A pool that is still formatting will have more files than the notice says.
+        # A count of 0 means plenty. A pool that is still formatting will have more files by the time that the member
+        # returns, so its count is no limit either. For an online member, which needs the files now, it is.
         if not files or notice & _FORMATTING:
             return PLENTY
         # The member must eventually store whatever the local replicas of its copysets store. So subtract their growth,
@@ -95,7 +96,7 @@ class SpaceNotices:
     """Reports this chunkserver's free space to its peers, and checks that every replica has space for a write.
 
     Args:
-        notices: The current 16-bit free-space report (the notice) of each peer, by member ID.
+        notices: The current notice of each peer, by member ID. A peer that is absent counts as having plenty.
         with_deferred_writes: The local copysets whose writes wait for disk space. While this and `notices` are both
             empty, `check` can be skipped.
     """
@@ -119,7 +120,8 @@ class SpaceNotices:
     def block(self, volumes: Iterable[int], nearly_full: Iterable[int]) -> None:
         """Deny these volumes more space on the nearly full chunkservers, until the next call. The MDS chooses both.
 
-        They are the volumes whose snapshots take space that is promised to other volumes.
+        They are the volumes whose snapshots take space that is promised to other volumes. Volumes are thin-provisioned,
+        so the space that those have not written yet is free on the disks, and layers could use it up.
         """
         self._blocked_volumes = frozenset(volumes)
         self._nearly_full = frozenset(nearly_full)
@@ -157,7 +159,9 @@ class SpaceNotices:
     def check(self, copyset: Copyset, chunks: Iterable[int]) -> None:
         """Raise StoreReadOnly if any replica of the copyset is too full to accept a write to one of `chunks`."""
         # The same rule applies to this chunkserver and to each peer: if it is backlogged, it accepts a write only if
-        # its file system is not full and it has the files of all the chunks.
+        # its file system is not full and it has the files of all the chunks, because any other write would be deferred
+        # too. A notice does not name the peer's files, so the peer is asked in the background. Until it has confirmed
+        # them, the write is rejected, and the client retries it.
         if self._with_deferred_writes and self._is_backlogged():
             chunks = set(chunks)
             if self._is_filesystem_full() or any(map(copyset.chunks.lacks_file, chunks)):
