@@ -38,6 +38,7 @@ from curve_storage.units import format_time
 
 DIRECTORY = "/csi-drills"
 DRILL_LABEL = "csi.drill"
+"""Marks the restored directory of a drill's shared PVC, so that it bypasses the trash when it is deleted."""
 
 
 class Drills:
@@ -80,6 +81,8 @@ class Drills:
         # the present contents, which may be between two points.
         if not volume.sn:
             raise NotFound(f"the newest replicated state has no snapshot of the PVC {volume.key}")
+        # A repeated `start` arrives at the same name, unless a newer point has replaced this one. `sweep` then deletes
+        # the earlier clone. `uid` is that of the namespace.
         name = f"{uid}-{volume.volume_id}-{volume.sn}"
         target = self._backend.describe_new(name, 0, pool="", owner="csi", labels={}, encrypted=volume.encrypted)
         target.labels[resources.INSTALLATION_LABEL] = self._installation
@@ -88,6 +91,7 @@ class Drills:
         request = snapshots_pb2.CloneRequest(source=source, target=target)
         try:
             reply = await self._backend.client.snapshots.Clone(request, timeout=MDS_TIMEOUT)
+        # The MDS cannot let this clone share its source's data, and a drill does not make full copies.
         except FullCopyRequired as error:
             raise FailedPrecondition(
                 f"cannot clone {volume.key}: {error.what}", todo="End other drills, or add disks"
@@ -100,6 +104,7 @@ class Drills:
         The PersistentVolume of a PVC that has got its copy is given the reclaim policy Delete.
         """
         found = await self._kube.get(Namespace, drill.namespace)
+        # Another UID means that the namespace was deleted and created again.
         if found is None or found.uid != drill.uid:
             return None
         return drill.model_copy(update={"claims": [await self._follow_claim(drill, each) for each in drill.claims]})

@@ -67,6 +67,7 @@ class Guard:
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         response: csi.CreateVolumeResponse
+        # A request without a PVC, or one for which `choose_source` finds no entry, gets an ordinary volume.
         if claim := await self._read_claim(request):
             try:
                 source = claims.choose_source(await self._list_replications(), claim)
@@ -136,7 +137,11 @@ class BlockGuard(Guard):
     async def _adopt(
         self, request: csi.CreateVolumeRequest, wanted: parameters.Parameters, volume: mds.Volume, *, is_drill: bool
     ) -> None:
-        """Give a volume the size, labels, limits and path of one that was created for the request."""
+        """Give a volume the size, labels, limits and path of one that was created for the request.
+
+        The rest of the driver can then treat it like any other. Every step can be repeated, because the entry refers to
+        the volume by its ID. The clone of a drill is labeled to bypass the trash when it is deleted.
+        """
         namespace = self._cluster.mds.namespace
         reference = mds.VolumeRef(id=volume.id)
         if volume.size < (size := capacity.choose_size(request.capacity_range)):
@@ -160,6 +165,7 @@ class BlockGuard(Guard):
         await namespace.RenameVolume(rename, timeout=MDS_TIMEOUT)
 
     async def _find_standby(self, csi_id: str) -> str:
+        """Return the name of the CurveReplication for which a volume is a standby's copy, or ""."""
         return claims.find_standby_of(await self._list_replications(), csi_id)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> Any:
@@ -218,7 +224,8 @@ class SharedGuard(Guard):
         return result
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> Any:
-        # The copy of a drill bypasses the trash.
+        # The copy of a drill bypasses the trash, unless the ID belongs to another cluster, whose names may be the same.
+        # The wrapped service then finds it gone, and reports success.
         with suppress(NotFound):
             volume = fs_id.parse(request.volume_id)
             directory = await FilesystemBackend(self._cluster).find_directory(volume)

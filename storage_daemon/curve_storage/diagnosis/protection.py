@@ -206,6 +206,8 @@ class _Facts:
         """Return whether a volume gets a verdict. The volumes of object servers and unbound PVCs do not."""
         if self._state.kubernetes is None:
             return not volume.store
+        # A PVC is bound if its volume is known. If the PVCs could not be read, it may be bound, and is listed as
+        # unknown.
         return bool(volume.claim and (volume.path or volume.persistent_volume or "claims" in self._gaps))
 
     def assess(self, volume: Volume) -> Protection:
@@ -349,6 +351,7 @@ def _check_schedule(schedule: Schedule | None, now: float) -> Iterator[_Problem]
 
 def _check_age(age: float, schedule: Schedule | None) -> Iterator[_Problem]:
     """Yield a problem if the newest usable backup is too old. One that is in progress protects nothing yet."""
+    # A time of 0 means that there is no such run, and the period is then unknown.
     if schedule and 0 < schedule.last_run < schedule.next_run:
         # The limit is two periods of the schedule: one passes until the next run, whose upload may take another.
         limit = 2 * (schedule.next_run - schedule.last_run) + _GRACE_SECONDS

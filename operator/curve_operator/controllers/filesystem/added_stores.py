@@ -1,5 +1,7 @@
 """Plan the stores of a file system beyond its first: further volumes with object servers, and the cold bucket.
 
+The *cold* store is the S3 bucket in `spec.tiering`, to which files move when they have not changed for `after_days`.
+
 Each further volume has a number that is never used again, and is planned like the first under the name that
 `names.added_store` returns. While the file system exists, a volume is deleted only if its store has the phase
 `removed`. That phase is final, so even an outdated store table cannot cause the loss of data.
@@ -32,7 +34,9 @@ from curve_storage.untrusted import shell_word
 def view_of(observed: ObservedFilesystem, number: int, volume_id: int = 0) -> ObservedFilesystem:
     """Return the observed state of one additional object store, in the form of a file system of its own.
 
-    That file system appears not to exist yet. This lets the code that plans the first store plan the others too.
+    That file system appears not to exist yet. This lets the code that plans the first store plan the others too. That
+    code uses only the volume that the status names, so `volume_id` is put there. `stray` (a lost volume) and `sharing`
+    (other file systems in the store) are cleared, because they were observed for the real file system.
     """
     store = observed.added_objects.get(number, StoreObjects())
     metadata = msgspec.structs.replace(
@@ -59,6 +63,7 @@ def plan_stores(
     This also plans their object servers, and sets the condition StoresConfigured.
     """
     pending = _plan_tiering(desired, observed, record, plan)
+    # Only a file system that is stored on a volume, and not in S3, can have further volumes.
     if desired.spec.s3 is None:
         pending += _plan_volumes(desired, observed, record, now, plan)
     for store_id in record.stores.in_phase(StorePhase.DRAINING, StorePhase.MOVED):
@@ -94,6 +99,7 @@ def _plan_tiering(
     location = bucket_location(tiering.s3)
     seconds = int(timedelta(days=tiering.after_days).total_seconds())
     entry = None if cold is None else record.stores.entries[cold]
+    # The options include the credentials. AddStore for a location that is in the table already updates its entry.
     has_options = observed.reported.added_options.get(location) == observed.cold_options
     if entry is not None and (entry.location, entry.cold_after) == (location, seconds) and has_options:
         return []
@@ -117,7 +123,8 @@ def _plan_volumes(
     pending = []
     # Keep the object servers of every added store that may hold data, and remove the others.
     for number in sorted(phases.keys() - {0}):
-        # A file system that a restore has found may use the store too.
+        # Even a removed store keeps its volume and its servers while it has a guest. Any file system that a restore has
+        # found may be one, so until that is settled, all stores whose volumes still exist are kept.
         is_shared = number in reported.guests or (reported.found_filesystems and number in reported.added_volumes)
         if phases[number] is not StorePhase.REMOVED or is_shared:
             pending += _plan_servers(desired, observed, number, now, plan, has_data=True)
@@ -139,6 +146,7 @@ def _plan_volumes(
         # read from the MDS may be outdated, and the store may in fact have been added.
         plan_removal(observed, next_number, now, plan, keep_volume=True)
         plan.notes.append(f"volume {reported.added_volumes[next_number].path} is kept for the next store that is added")
+    # There are too many stores, so drain the newest. `numbers.index` converts its number to its ID.
     if len(open_numbers) > wanted and not table.in_phase(StorePhase.DRAINING):
         plan.calls.append(DrainStore(record.name, numbers.index(max(open_numbers)), reason))
         pending.append(f"store {numbers.index(max(open_numbers))} has yet to be drained")
@@ -190,6 +198,7 @@ def plan_removal(
         plan.add(Delete(type(item), item.name, reason))
     if view.objects or view.volume is None or keep_volume:
         return bool(view.objects)
+    # Pods outlive their Deployment for a while, and may still have the volume attached.
     if not view.running_pods(now):
         plan.calls.append(DeleteVolume(view.volume.store_of, view.volume.id, reason))
     return True

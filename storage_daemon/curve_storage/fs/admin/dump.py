@@ -8,6 +8,8 @@ directories in other partitions. Both can lack what was created during the dump,
 
 Files refer to their objects through *slices*, the records of written ranges. Each slice has the ID of its object store.
 
+A *pair* is a key with its value. `partition_ino` is any inode number in a partition, and routes a request to it.
+
 An import loads the dump into a temporary database and checks it before it creates anything. It then copies the objects
 into the new file system's only store, and finally sends the metadata.
 """
@@ -140,6 +142,7 @@ async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> i
         count = 1
         spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
         async with lifecycle.admin_access(cluster, name) as (grant, metadata):
+            # The hold comes first, because files can be deleted, and their objects collected, while the export runs.
             for partition_ino in metadata.partition_inos if keep_seconds else ():
                 await metadata.execute(partition_ino, HoldGarbage(keep_seconds))
             async for page in export_pages(metadata, grant.filesystem.id):
@@ -257,7 +260,7 @@ async def restore(
 
 
 async def import_partitions(metadata: RemoteMetadataClient, name: str, partitions: list[Partition]) -> None:
-    """Fill the unformatted partitions of the file system `name`. Raises AlreadyExists or another CurveError."""
+    """Fill the new, empty partitions of the file system `name`. Raises AlreadyExists or another CurveError."""
     # A partition accepts the pages of only one attempt, so two concurrent imports cannot mix their data.
     attempt = secrets.randbits(63)
     now = int(metadata.clock.wall() * 1e9)
@@ -283,6 +286,7 @@ def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -
     numbers = [each.number for each in partitions]
     named = {snapshot_catalog.decode(value).id for _, value in consistency.iter_pairs(first, keys.SNAPSHOT)}
     for partition in partitions[1:]:
+        # Both kinds of keys hold a partition's part of a snapshot, and begin with the snapshot's ID.
         for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
             for snapshot_id in {keys.first_number(key) for key, _ in consistency.iter_pairs(partition, kind)} - named:
                 # Partition 0 does not list this snapshot. Record it there as an unnamed one, which is kept only while a
@@ -307,6 +311,10 @@ def merged_store_table(partitions: list[Partition]) -> StoreTable:
 
 
 async def _check_sources(sources: Sequence[ObjectStore]) -> None:
+    """Raise an error unless there are sources, and each has the marker object that identifies a file system's store.
+
+    With a wrong location, the import would otherwise succeed and merely report every file as incomplete.
+    """
     if not sources:
         raise InvalidArgument(
             "cannot import the dump: its files have data in objects, but no source for them was given",
@@ -355,7 +363,9 @@ async def copy_objects(partitions: list[Partition], sources: Sequence[ObjectStor
 
     await gather_or_cancel(copy() for _ in range(_MAX_CONCURRENT_COPIES))
     if incomplete:
-        await _check_sources(sources)  # One of them may have been drained meanwhile.
+        # A source may have been drained and removed during the copy. The objects then exist in another store, so fail
+        # instead of reporting them as deleted.
+        await _check_sources(sources)
     return incomplete
 
 

@@ -58,7 +58,11 @@ from curve_storage.fuse.statistics import SessionStatistics
 _DOT, _DOT_DOT = 1, 2
 """The positions of "." and ".." in a directory listing."""
 _END_OF_LISTING: Final = FIRST_POSITION
-"""A position that no entry follows. Listings end with the oldest entry, which has the highest position."""
+"""A position that no entry follows.
+
+The first entry that is created in a directory gets FIRST_POSITION, and later ones get lower positions. A listing
+proceeds upwards from the position `after`, so it ends with the oldest entry.
+"""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
 """The bytes that an entry with a name of up to 16 bytes takes in a reply to READDIR."""
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
@@ -104,17 +108,20 @@ def _time(seconds: int, nanoseconds: int) -> int:
 class FilesystemOperations(Operations):
     """The FUSE request handlers of a file system mount. `granted` holds the flags that FUSE_INIT has negotiated."""
 
+    # AUTO_INVAL_DATA makes the kernel drop the pages of a file when its mtime changes, as other mounts can cause.
     init_flags = (handshake.DEFAULT_INIT_FLAGS & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP
         | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
     )  # fmt: skip
+    # A handler starts without an asyncio task, which one that never waits does not need.
     run_eagerly = True
     # A slab is a buffer for requests. Writes to an unavailable partition can hold them all, which must not block the
     # other partitions.
     max_extra_slabs = 64
     expected_errnos = frozenset(errno.errorcode) - {errno.EIO}
-    # A signal cancels a request only after this many seconds. None waits longer while the cluster is healthy.
+    # A signal cancels a request only after this many seconds, because programs do not expect EINTR from stat(2). In a
+    # healthy cluster, the longest wait is for a dead mount's lease, its right to change a subtree locally, to expire.
     interrupt_delay = LEASE_TTL + 5
 
     def __init__(
@@ -302,6 +309,8 @@ class FilesystemOperations(Operations):
         entry_size = _SHORT_ENTRY + (replies.ENTRY_SIZE if plus else 0)
         limit = max(1, min(size // entry_size, MAX_PAGE_ITEMS))
         answer = self._cache.begin(request)
+        # The limit is an upper bound on the entries that fit. A repeated listing omits the attributes (`encode=None`),
+        # which the kernel still has.
         if (known := self._listings.find(ino, after, size // abi.DIRENT.size)) is not None:
             page, _ = replies.listing(known, size, plus=plus, encode=None)
             return page
@@ -313,7 +322,8 @@ class FilesystemOperations(Operations):
             (each.name, each.position, each.inode.ino, self._files.local_view(each.inode)) for each in reply.entries
         ]
         if reply.is_last and found:
-            # The kernel always asks for one more page. No entry follows this position, so that needs no query.
+            # The kernel always asks for the page after the last entry's position. Reporting _END_OF_LISTING as that
+            # position lets the check above answer without a query.
             last_name, _, last_ino, last_inode = found[-1]
             found[-1] = (last_name, _END_OF_LISTING, last_ino, last_inode)
         if plus:
@@ -358,6 +368,7 @@ class FilesystemOperations(Operations):
         valid, _, _, size, _, atime_s, mtime_s, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = fields
         answer = self._cache.begin(request)
         if self.granted & _KILLPRIV:
+            # With this flag, the kernel leaves it to the mount to clear the setuid and setgid bits.
             await privileges.before_setattr(self._files, ino, valid, request.uid)
         now = self._files.now()
         atime = _time(atime_s, atime_ns) if valid & _ATIME else None
@@ -438,6 +449,8 @@ class FilesystemOperations(Operations):
 
     async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
+        # `keep` says that the file is unchanged since the kernel cached its pages. The size is only a hint for
+        # prefetching.
         handle, keep = await self._files.open(request.fuse_request_id, ino, flags, self._cache.recent_size(ino))
         return _encode_open_reply(handle, flags, keep=keep)
 
@@ -445,9 +458,9 @@ class FilesystemOperations(Operations):
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        # Commit a resent write synchronously, because the previous process may already have staged it. If both copies
-        # were committed at different times, the second could undo a change that another mount made after it had seen
-        # the first.
+        # O_DIRECT commits a resent write synchronously. The previous process may already have staged it, and if both
+        # copies were committed at different times, the second could undo a change that another mount made after it had
+        # seen the first.
         flags = request.flags | os.O_DIRECT if request.resent else request.flags
         # WRITE_CACHE marks the writeback of a memory mapping's dirty pages, as opposed to a write(2).
         if request.write_flags & abi.WRITE_CACHE:
@@ -461,6 +474,7 @@ class FilesystemOperations(Operations):
                 # The kernel has already copied the rejected data into its cached pages.
                 self._files.discard_pages(inode)
                 raise
+            # If the handle bypasses the page cache, the pages that other handles have cached are now outdated.
             await self._files.invalidate_after_write(inode, handle, offset + len(data))
         return len(data)
 

@@ -1,8 +1,9 @@
 """Failover between the object servers that share one volume.
 
-The holder (the active server) is the one to which the MDS has attached the volume. The MDS fences the previous holder
-on every attach, so two servers never write at the same time, even if failure detection is wrong. Standbys redirect
-clients to the holder. A standby takes the volume over when:
+The holder (the active server) is the one to which the MDS has attached the volume. Every attach starts a higher
+*epoch*, and the chunkservers reject the writes of lower ones. That fences the previous holder, so two servers never
+write at the same time, even if failure detection is wrong. Standbys redirect clients to the holder. A standby takes the
+volume over when:
 
 - a request arrives and the volume has no holder;
 - neither the requesting client nor the standby can reach the holder;
@@ -73,7 +74,10 @@ _REOPEN_INTERVAL: Final = 30.0
 _UNREADY_AFTER: Final = 15.0
 """Seconds for which a standby's problem must last before it becomes unready. Elections and takeovers are shorter."""
 _FENCE_TIMEOUT: Final = 30.0
-"""Timeout in seconds for attaching. It exceeds the MDS's own timeout, because each attempt starts a new epoch."""
+"""Timeout in seconds for attaching.
+
+It exceeds the MDS's own timeout for fencing, because giving up sooner would only start over with another epoch.
+"""
 _NOTIFY_TIMEOUT: Final = 2.0
 """Timeout in seconds for best-effort messages: releasing the volume, and notifying a superseded holder."""
 
@@ -138,6 +142,7 @@ class FailoverBackend:
         self._monitors: list[asyncio.Task[None]] = []
         self._mds_failing_since: float | None = None
         self._holder_stalled_since: float | None = None
+        """On a standby, since when the holder has been answering probes with offsets that it cannot reach."""
         self._attachment = pb.Volume()
         """The volume as the last poll of the MDS returned it."""
         self._holder: Holder | None = None
@@ -175,7 +180,8 @@ class FailoverBackend:
             return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
         if self._damage is not None:
             return str(self._damage)
-        # An outage that affects both servers leaves both ready or both unready. If only one were unready, the
+        # This server is a standby. It mirrors the holder: it is unready while the holder is cut off from the volume,
+        # and ready without the MDS while the holder works. If an outage that affects both left only one unready, the
         # disruption budget would keep the other's node from being drained.
         if self._has_lasted(self._holder_stalled_since):
             return f"volume {self._volume.path} is unreachable from the holder, and this standby cannot take over"
@@ -237,6 +243,8 @@ class FailoverBackend:
         """Return this server's open store for a request, or the active server to forward it to."""
         # A request that names a holder is meant for this very server, so it is never forwarded.
         relay = object_request.relay and not object_request.holder
+        # Forward without asking the MDS if the holder answered the last probe, and the client has no complaint about
+        # it.
         if relay and self._working_holder and not object_request.suspect_holder and self._current_term() is None:
             return self._working_holder
         try:
@@ -455,6 +463,8 @@ class FailoverBackend:
                     f"the volume is attached to {describe_holder(other)}",
                     todo="Detach it there, or wait until it is released",
                 )
+            # The volume is not contested if the MDS still names this server, whose term has ended, or the one to
+            # relieve.
             is_contested = other not in (self.identity, relieve)
             # Another server keeps the volume, unless it is in doubt and does not answer a probe.
             if other is not None and is_contested and (not doubt or await self._probe(other) is not None):
@@ -488,8 +498,9 @@ class FailoverBackend:
     async def _take_volume(self, other: ObjectServerHolder | None) -> _ActiveTerm:
         """Attach the volume to this server and open the store.
 
-        The attach is not forced, so only one of two competing servers succeeds. The volume is released first even if
-        this server held it, because only a new epoch guarantees that no write of an earlier term arrives later.
+        `other` is the holder that the MDS has named. The volume is released in its name, and then attached without
+        force, so only one of two competing servers succeeds. It is released even if this server held it, because only a
+        new epoch guarantees that no write of an earlier term arrives later.
         """
         began = self._cluster.clock.monotonic()
         volume = None
@@ -534,6 +545,8 @@ class FailoverBackend:
         async def test() -> None:
             stalled = watched.stalled_offsets()
             self._unreachable = [] if not stalled or await can_reach(self._cluster, volume_id, stalled) else stalled
+            # The MDS names another holder, so a standby has taken over, and the stalled I/O is no longer worth waiting
+            # for.
             if self._unreachable and self._holder not in (None, self.identity):
                 opening.cancel()
 

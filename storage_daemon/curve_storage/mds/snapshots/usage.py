@@ -1,16 +1,20 @@
 """Measure the space of volumes and their snapshots for the ledger, and enforce the limit on it.
 
-The *ledger* (`view.ledger`) charges the space of each pool to its volumes. *Held* bytes are those that a volume stores
-only for its snapshots. The *reserve* (`view.space_reserve`) keeps the last part of nearly full disks from the volumes
-that store more than their size.
+*Held* bytes are those that a volume stores only for its snapshots. Its *limit* for them is a percentage of its size,
+and is enforced only by refusing further snapshots and clones. The *ledger* (`view.ledger`) *charges* each volume its
+full size plus what it holds, and a pool is *overcommitted* if the charges exceed its capacity.
+
+Overwriting a volume after a snapshot can therefore take space that was promised to other volumes. The *reserve*
+(`view.space_reserve`) protects those: it *blocks* volumes that store more than their size, so that their writes get no
+more space on nearly full disks, and wait.
 
 A *layer* is a file on a chunkserver with the blocks of a chunk that were written after a snapshot, or to a clone. A
 *tenant* is the namespace of a volume's PVC, or else its owner. Each tenant has a *share* of the trash that others
 cannot purge (`view.trash`).
 
 A clone shares the data of snapshots of other volumes, its *sources*. To *flatten* it is to copy that data into it,
-after which it no longer keeps its sources from being freed. A *hidden* snapshot exists only for its clones. A deleted
-volume is charged an *estimate*, all of its segments, until it has been measured again.
+after which it no longer keeps its sources from being freed. A *hidden* snapshot, such as one that was deleted, exists
+only for its clones. A deleted volume is charged an *estimate*, all of its segments, until it has been measured again.
 """
 
 from __future__ import annotations
@@ -93,7 +97,8 @@ class SpaceMeter:
     async def run_once(self) -> None:
         """Measure all volumes if that is due, and decide which volumes get no more space on nearly full disks.
 
-        A new leader measures again immediately while the copysets are reporting in.
+        A new MDS leader does not ask the copysets that it has not heard from yet. During its first
+        `_MEASURE_EVERY_SECONDS`, an incomplete measurement therefore does not count, and the next call repeats it.
         """
         context = self._context
         now = context.clock.monotonic()
@@ -128,9 +133,9 @@ class SpaceMeter:
             # Nothing is blocked unless the pool is overcommitted and some volume exceeds its size.
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
-            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full. Asking
-            # for all that is charged yields all such trash, and purges nothing yet. It raises the threshold, but not
-            # beyond the point at which the purging begins.
+            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
+            # `choose_to_purge` only computes, and asking it for `charged` bytes yields all such trash. If that is 2% of
+            # the pool, for example, the disks may be 2% fuller, but no fuller than where the purging begins.
             _, purgeable = trash.choose_to_purge(ledger, pool.name, capacity, charged)
             limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
             short = {disk for disk in disks if used_fractions[disk] > limit}
@@ -222,6 +227,8 @@ class SpaceMeter:
         context = self._context
         async with context.locks.hold(volume):
             entry = self._tables.entries.get(volume)
+            # A number up to `entry.sn` is genuine, and its cut is merely late. An unfinished clone or rollback, or a
+            # restore of the metadata, postpones the step to a later measurement.
             if entry is None or usage.unannounced_sn <= entry.sn or entry.pending_clone or self._tables.restore:
                 return
             # The cut lets the writer forge another number, and each one can add layers. It is therefore withheld while
@@ -259,8 +266,10 @@ class SpaceMeter:
         ledger = self._space.ledger
         own = (ledger.usage(entry.id) or VolumeUsage()).held
         limit = snapshot_space.limit_of(entry.size, entry.labels)
-        # Otherwise a volume that is cloned and deleted again and again could keep any amount of data.
+        # A clone also answers for the deleted sources that are kept only for clones. Otherwise, cloning a volume and
+        # deleting the original again and again could keep any amount of data.
         held = own + ledger.held_by_deleted_sources(entry.id)
+        # Purged space returns only in the background, so this begins before the limit is reached.
         if 2 * held >= limit:
             self._purge_trashed_clones(entry)
         if own < limit <= held:

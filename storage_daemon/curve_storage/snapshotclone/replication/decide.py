@@ -20,6 +20,9 @@ The *author* of a point is the site that took it, and its *number* is higher tha
 author knew of. An offer's *base* is the point that its changes apply to, and is None for a full copy. The volumes of a
 standby are *held*: they are attached to the replication, so that no node can write to them.
 
+A site's `State` has its complete `points`, the `deleted_points` that it once had, and `last_number`, the highest number
+that it has given to a point. Its `id` is chosen when the replication is created there, and is the author of its points.
+
 A planned move goes as follows. The primary is demoted, takes a *final point* and sends it although it is now a standby
 too. The other site receives it and is promoted. A *forced* promotion does not wait for a final point. A *forced*
 demotion does not wait for the applications to stop, and gives up the writes that the other site lacks.
@@ -193,7 +196,10 @@ def decide(site: Site, peer: State | None) -> Action | None:
 
 
 def has_gone_backwards(earlier: State | None, later: State | None) -> bool:
-    """Return whether a site's newest recovery point has become older between two readings of its state."""
+    """Return whether a site's newest recovery point has become older between two readings of its state.
+
+    The store has then probably returned an outdated state, and the caller waits for a while before it acts on it.
+    """
     if not (earlier and later and earlier.head and later.head):
         return False
     # Points with the same number differ only in random parts, which say nothing about their age.
@@ -218,6 +224,7 @@ def find_outgoing(own: State, peer: State | None) -> Send | None:
     if offer and offer.base == base and offer.point in own.points and _is_newer(offer.point, peer):
         return Send(offer.point, base, _find_open_damage(peer, offer))
     # The role of this site does not matter, because a demoted one must still send its final point.
+    # A point that this site has merely received is never sent back.
     if own.head and own.head.author == own.id and _is_newer(own.head, peer):
         return Send(own.head, base)
     return None
@@ -267,6 +274,7 @@ def _change_standby(site: Site, peer: State | None) -> Action | None:
         # A full copy can take hours, which is worth waiting for only if there is nothing else.
         if offer and not (head and any(each.is_full for each in offer.volumes)):
             return Receive(offer)
+        # Without any point there is nothing to promote, so the request is dropped.
         return _promote(site, peer, head) if head else EndForce()
     # A promotion without force must lose nothing, so it waits for the other site's final point.
     return _promote(site, peer, head) if head and peer and _is_final(head, peer) else None
@@ -330,6 +338,10 @@ def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
 
 
 def _keeps_points(primary: Site) -> bool:
+    """Return False if the exception to rule 1 applies, in which a primary deletes all its points and takes none.
+
+    The sites then have no point in common, so the next offer is a full copy.
+    """
     return not (primary.is_empty or primary.is_short_of_space)
 
 

@@ -12,9 +12,9 @@ The chunk file is this replica's only copy of the payload. These rules protect i
 
 - The blocks are unwritten, and have not been discarded since the last checkpoint. Otherwise the replay of the write
   before that discard would overwrite the payload, on all replicas at once after a power failure.
-- No unapplied entry can change the blocks.
+- No earlier entry that is still unapplied can change the blocks, because it would overwrite the payload when applied.
 - The blocks and the file stay reserved until the entry has taken effect, or else until a checkpoint has passed it. An
-  entry that was truncated or refused may be in the log again after a crash.
+  entry that was truncated, or refused because its writer was fenced, may be in the log again after a crash.
 - The file and its name are durable before the log record is written.
 
 Later entries may overwrite or delete a payload. A replay then sets checksums that do not match, until it reaches those
@@ -98,7 +98,10 @@ class ExternalPayloads:
         # For each chunk, the ranges that were discarded after the last checkpoint.
         self._discarded: dict[int, list[_Reservation]] = {}
         self.awaits_checkpoint = False
-        """Whether a large range has been discarded, and can take external payloads only after a checkpoint."""
+        """Whether a large range has been discarded, so that the replica should take its next checkpoint early.
+
+        Until then, large writes to that range reach the disk twice.
+        """
 
     # ---- Appending
 
@@ -118,6 +121,7 @@ class ExternalPayloads:
         try:
             if not self._is_unwritten(meta) or any(_may_change(other, meta) for other in unapplied):
                 return None
+            # A new chunk needs a preallocated file now, which fails if few are left.
             if not chunks.hold_file(meta.chunk):
                 return None
             # Only the leader serves reads, so only its page cache is worth filling.
@@ -137,8 +141,10 @@ class ExternalPayloads:
     def _goes_to_chunk_file(self, meta: ChunkMeta) -> bool:
         """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space.
 
-        It may go to another file if its volume has had snapshots or is a clone, which `sn` or an entry in `layers`
-        shows. It may wait for space if earlier writes to the chunk do (`deferred`), or if only peers hold the chunk.
+        If its volume has had snapshots or is a clone, it may go to a *layer*, a separate file for the newer blocks. The
+        write's snapshot number `sn` or an entry in `layers` shows that. `allocations` says whether the volume may write
+        to the chunk. The write may have to wait for space if earlier ones to the chunk wait in memory (`deferred`), or
+        if the chunk has no file here and only peers hold its data (`missing_chunks`).
         """
         replica = self._replica
         return (
@@ -158,7 +164,10 @@ class ExternalPayloads:
         return chunk is None or not chunk.written_mask & mask_of(meta.offset, meta.length)
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
-        """Return the mask of the blocks that the entry `other` can change in the file with the payload of `entry`."""
+        """Return the mask of the blocks that the entry `other` can change in the file with the payload of `entry`.
+
+        The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost.
+        """
         return _changed_blocks(other, commands.parse_chunk_meta(entry.header))
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
@@ -168,6 +177,7 @@ class ExternalPayloads:
             meta = commands.parse_chunk_meta(entry.header)
             self._add(entry, meta, reference_of(entry))
             chunks.held.add(meta.chunk)
+        # Only now is it known which of the files that the checkpoint does not list have payloads. The rest are freed.
         chunks.release_spare_files()
 
     def _add(self, entry: LogEntry, meta: ChunkMeta, checksums: bytes) -> None:
@@ -238,8 +248,8 @@ class ExternalPayloads:
         Return the header, the payload and the mask of the blocks that no longer have the entry's data, because later
         entries have changed them or they are corrupt. If there are any, the header is that of an INCOMPLETE_WRITE
         command and the payload omits them. The follower marks those blocks as bad until a later entry overwrites them
-        or it repairs them from a third replica. The caller checks that the data is not lost for good before it sends
-        such a command.
+        or it repairs them from a third replica. The caller sends such a command only if the entry has been applied, and
+        so is committed already, or if later entries in the log replace all those blocks.
         """
         meta = commands.parse_chunk_meta(entry.header)
         expected = reference_of(entry)
@@ -301,7 +311,11 @@ def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
 
 
 def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
-    """Return the mask of the blocks that an entry can overwrite or delete in the file to which a write goes."""
+    """Return the mask of the blocks that an entry can overwrite or delete in the file to which a write goes.
+
+    Unlike `_may_change`, this looks into every known command, because each bit of `may_destroy` is accepted as the
+    explanation for a block that has lost its payload.
+    """
     if entry.kind != COMMAND and entry.kind != EXTERNAL:
         return 0
     op = commands.operation(entry.header)

@@ -10,11 +10,13 @@ is the checkpoint file, which lists the chunks and holds all other replicated st
 written after a volume's snapshot, and is sent like a chunk.
 
 A *bad* block is corrupt or absent on a replica. A *missing* chunk has no file there. The *pool* is the disk's stock of
-preallocated chunk files, and *deferred writes* are committed writes that wait in memory because the disk is full.
+preallocated chunk files, and *deferred writes* are committed writes that wait in memory because the disk is full. A
+full replica may *drop* such writes once its peers have the data, which leaves the blocks bad or the chunk missing.
 
 Incremental snapshots. A receiver with an older state keeps its files for the chunks that have not changed since. Each
 other chunk arrives in a new file from the pool, so the transfer needs free files only for those. Chunks that are
-missing or bad on the receiver are always sent.
+missing or bad on the receiver are always sent. A *partial* chunk arrives as its head and only the changed blocks, and
+the receiver copies the other blocks from its old file. The *delta* file lists the unchanged and the partial chunks.
 
 A full receiver. If the pool runs out, chunks that have already arrived replace their old files early, which frees
 those. Until the snapshot completes, the replica then has its old state mixed with newer effects, as after a crash, and
@@ -117,10 +119,11 @@ class CopysetSource:
 
     async def pieces(self) -> AsyncIterator[SnapshotPiece]:
         missing_chunks = set(self._meta.missing_chunks)
-        # Keep the list of incomplete chunks, so that the receiver also tries to repair the blocks that are still bad.
-        # Which blocks this replica lacks, and since when, does not apply there and is cleared. `meta` lists the chunks
-        # that are missing here as ordinary ones, because they are sent from peers' copies. `since` and `owners`
-        # describe only missing chunks: the log index after which each has not changed, and its volume.
+        # `meta` also describes this replica's own gaps, which must be adjusted for the receiver:
+        # - `incomplete_chunks` has (chunk, log index, bitmap) for each file with bad blocks. Only the chunk is kept, so
+        #   that the receiver repairs whatever is still bad when it is sent.
+        # - `missing_chunks` become ordinary ones, because they are sent from peers' copies. `since` and `owners` are
+        #   parallel lists, with the log index after which each has not changed, and its volume.
         incomplete_chunks = [(chunk_id, 0, b"") for chunk_id, _, _ in self._meta.incomplete_chunks]
         chunks = sorted({*self._meta.chunks, *missing_chunks})
         meta = replace(
@@ -150,20 +153,22 @@ class CopysetSource:
                     yield piece
                 continue
             if chunk is not None and chunk.bad:
-                # The receiver may hold one of the few copies of a dropped block, so the snapshot fails if no peer
-                # answers. Other bad blocks get only a brief attempt.
+                # The receiver may hold one of the few copies of a dropped block, which this snapshot would replace with
+                # a bad one. It therefore fails if no peer answers. Other bad blocks get only a brief attempt.
                 dropped = self._copyset.chunks.blocks_held_by_peers(chunk)
                 await self._repair_blocks(chunk_id, dropped)
                 # With deferred writes, the bad blocks are merely outdated, and `meta` carries their new contents.
                 if chunk_id not in self._copyset.deferred:
                     await self._try_repair(chunk_id, sorted(chunk.bad.difference(dropped)))
+                # The chunk may have been deleted during the repairs.
                 chunk = self._copyset.chunks.get(chunk_id)
             if chunk is None:
                 # The chunk was deleted or emptied after the snapshot's index. Send a blank file, which the receiver's
                 # replay of the log deletes in the same way.
                 yield SnapshotPiece(name, 0, _BLANK_PAGE)
                 continue
-            # Compute the runs together with the header, so that blocks discarded later are still sent and match it.
+            # A run is a range of written blocks. Nothing is awaited between listing the runs and encoding the head, so
+            # the runs cover every block to which the head gives a checksum, even if it is discarded in the meantime.
             runs = chunk.written_runs(_MAX_RUN_BLOCKS)
             yield SnapshotPiece(name, 0, chunk.encode_head())
             async for piece in self._data_pieces(name, chunk, runs):
@@ -296,7 +301,11 @@ class CopysetSource:
 
 
 class CopysetSink:
-    """The receiving side of a Raft snapshot. It implements `consensus.api.SnapshotSink`."""
+    """The receiving side of a Raft snapshot. It implements `consensus.api.SnapshotSink`.
+
+    The replica keeps running during the transfer, and may still receive and apply log entries, for example from a new
+    leader. `_check_not_overtaken` and `_overwritten` detect the cases in which that invalidates the snapshot.
+    """
 
     def __init__(self, copyset: Copyset) -> None:
         self._copyset = copyset
@@ -524,7 +533,8 @@ class CopysetSink:
     async def _replace_early(self) -> bool:
         """Free disk space during a snapshot transfer by replacing old chunk files with those already received.
 
-        Return whether any were replaced.
+        Return whether any were replaced. A new file is synced before it takes the old one's name, and the directory
+        before the old file is reused, so that a crash leaves one complete file or the other.
         """
         copyset = self._copyset
         replaced_before = len(self._replaced_early)
@@ -616,6 +626,7 @@ class CopysetSink:
             kept |= delta.unchanged & {*copyset.chunks.with_files()}
             # An unchanged chunk without a local file was emptied by discards on both replicas.
             meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id in kept or chunk_id not in delta.unchanged]
+            # Bad blocks of the sender do not matter in a chunk of which this replica keeps its own intact file.
             meta.incomplete_chunks = [each for each in meta.incomplete_chunks if each[0] not in delta.unchanged]
             files[change_index.FILE] = delta.changes
         # The skipped chunks become missing ones, which any peer that has reached the snapshot's index can supply.
@@ -624,6 +635,7 @@ class CopysetSink:
         meta.since = [index] * len(self._skipped)
         meta.owners = [copyset.owner(chunk_id) for chunk_id in meta.missing_chunks]
         if kept:
+            # `complete` takes the files in this list over from the old directory.
             files[UNCHANGED] = "\n".join(map(chunk_file_name, sorted(kept))).encode()
             # The files that are kept become part of the new state, so they must be durable.
             await copyset.checkpoint()

@@ -46,7 +46,7 @@ class FetchRequest(msgspec.Struct):
     """The header of a CHUNK_FETCH request.
 
     The reply's header has one u32 per block: its checksum, or 0 if it is unwritten. The payload is the data, and is
-    empty if all blocks are unwritten.
+    empty if the chunk does not exist there. A member that should have the chunk but lacks its file replies Corruption.
 
     Attributes:
         applied: The log index that the responding replica must have applied.
@@ -122,7 +122,8 @@ class Repairer:
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, wait_for_peers: bool = True) -> None:
         """Replace corrupt or absent blocks of a local chunk with verified copies from other replicas.
 
-        See `fetch` for `wait_for_peers`.
+        See `fetch` for `wait_for_peers`. Blocks stay bad without an error if their copies became outdated during the
+        fetch, so a caller that needs the data must read it again, and repeat the repair.
 
         Raises:
             Corruption: No replica has a good copy.
@@ -146,8 +147,9 @@ class Repairer:
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
             # The blocks were repaired or overwritten in the meantime.
             return
-        # `since` is the log index after which the data that this replica lacks has not changed. `replacements` counts
-        # the other events that change a block but leave it bad. If either moves, the fetched copy may be outdated.
+        # A block can change during the fetch and still be bad, so that an outdated copy would be installed. Two values
+        # reveal that. `since`, the log index of the last dropped write, rises if another is dropped. `replacements`
+        # counts Raft snapshots and incomplete writes, which are log entries that arrive without some of their blocks.
         (since,) = copyset.chunks.unchanged_since_indexes([chunk])
         replacements = copyset.chunks.replacements
         try:
@@ -160,11 +162,8 @@ class Repairer:
                 await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
         if copyset.chunks.unchanged_since_indexes([chunk]) != [since]:
-            # During the fetch, this replica discarded newer writes to the chunk for lack of space. The copy may predate
-            # them.
             return
         if copyset.chunks.replacements != replacements:
-            # A Raft snapshot or an incomplete write arrived during the fetch, and the copy may be older than that.
             return
         # Ordinary writes during the fetch are safe, because `install` replaces only blocks that are still bad.
         repaired = copyset.install(chunk, first, entries, data)
@@ -257,7 +256,8 @@ class Repairer:
             for member_id in others:
                 try:
                     blocks = verify_reply(*await self._replicas.fetch(member_id, request), count, where)
-                    # The peer may be ahead of this replica, which readers of snapshots must know (see `layered_read`).
+                    # The peer may be ahead of this replica, so the copy can have later writes. The count tells a read
+                    # of a volume's snapshot to let this replica catch up first (see `layered_read`).
                     copyset.fetches += 1
                     return blocks
                 except Corruption as error:

@@ -59,6 +59,7 @@ decode: Final = msgspec.msgpack.Decoder(Restore).decode
 
 def begin(partition: Partition, session: int, request: BeginRestore) -> RestoresReply:
     """Start to restore a quota directory, by reserving consecutive inode numbers for it and its contents."""
+    # This takes the next free number. Its argument matters only when a mount runs commands under a lease.
     ino = partition.allocate_ino(0)
     partition.state.ino_counter += request.inodes
     if partition.state.ino_counter >> INO_BITS:
@@ -95,6 +96,7 @@ def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
             if inode.is_directory:
                 fail(errno.EINVAL)
             inode.links += 1
+            # The quota on files counts every name.
             files += 1
             directories.restore_entry(partition, get_inode(item.parent), item.name, inode)
         elif isinstance(item, TreeXattr):
@@ -123,8 +125,8 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
     partition.mark_changed(inode)
     if parent is None:
         inode.parent = ROOT_INO
-        # The directory has no name and no limits until `finish`. Its files keep their original times, so `filled_at`
-        # records when the restore began, converted from milliseconds to nanoseconds.
+        # The directory has no name and no limits until `finish`. Its files keep their original times, and would move to
+        # the cold store at once, so their age counts from `filled_at`. `wall` is converted from milliseconds.
         partition.store_quota_dir(QuotaDirectory(top, b"", QuotaUsage(), filled_at=partition.state.wall * 10**6))
     else:
         directories.restore_entry(partition, parent, item.name, inode)
@@ -141,7 +143,8 @@ def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool
         return
     if objects is not None and borrow:
         sharing.borrow(partition, inode.quota_dir, item.ino, objects)
-        # Object names contain an inode number, so the slice must remember the file for which they were written.
+        # Object names contain the number of the inode for which they were written, which is `item.ino` and not the new
+        # inode. `origin` remembers it, and is set already if the snapshot's file had borrowed the objects itself.
         file_slice = replace(file_slice, objects=replace(objects, origin=objects.origin or item.ino))
     # `origin` marks borrowed objects. Without `borrow`, they must have been written for the new file.
     elif objects is not None and objects.origin:
@@ -158,11 +161,13 @@ def finish(partition: Partition, request: FinishRestore) -> Reply:
         fail(errno.EINVAL)
     directories.attach_to_root(partition, request.name, partition.inode(request.ino), request.time)
     quota_dir.name = request.name
+    # This `origin` names the snapshot or backup, and is unrelated to that of objects.
     quota_dir.origin = request.origin
     quota_dir.usage.max_bytes = request.max_bytes
     quota_dir.usage.max_files = request.max_files
     partition.store_quota_dir(quota_dir)
-    # If a directory whose objects this one borrows is deleted, what its snapshots keep may count towards this one.
+    # List it as a clone of the directories whose objects it borrows. If one of those is deleted, the data that its
+    # snapshots keep counts towards the limits of its oldest clone.
     successors.register(partition, quota_dir)
     partition.delete(keys.key(keys.RESTORE, request.ino))
     return Reply()
@@ -172,6 +177,8 @@ def abort(partition: Partition, request: AbortRestore) -> Reply:
     """Queue the directory of an unfinished restore for removal. A finished one is left alone."""
     key = keys.key(keys.RESTORE, request.ino)
     if partition.get(key) is not None and (quota_dir := partition.get_quota_dir(request.ino)) is not None:
+        # A mount with a lease may have changes in the tree that it has not sent yet, so it must give the lease up
+        # first.
         partition.require_no_leases(request.ino)
         # Return the usage to the file system's quota now. The garbage collector removes the contents later.
         partition.charge_quota(partition.inode(request.ino), -quota_dir.usage.bytes, -quota_dir.usage.files)
