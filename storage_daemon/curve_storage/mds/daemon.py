@@ -1,9 +1,12 @@
 """The MDS process: it takes part in the leader election, serves gRPC requests and shuts down cleanly.
 
 Every MDS always responds on its gRPC port; followers return the address of the leader. A leadership term ends when the
-etcd lease is lost, when the outcome of a transaction is unknown, or on SIGTERM. In each case the election key is
-released first, so that the next term, in this or another process, starts from the contents of etcd. A standby keeps
-its copy of them current; see `state.standby`.
+etcd lease is lost, when the outcome of a transaction is unknown, or on SIGTERM. In each case the MDS stops serving,
+discards the term's state and resigns, so that the next term, in this or another process, starts from the contents of
+etcd. A standby keeps its copy of them current; see `state.standby`.
+
+A *candidate* is an MDS that takes part in the election. Its `value` is its address, and its `level` is the highest
+feature level that it supports.
 """
 
 from __future__ import annotations
@@ -276,6 +279,8 @@ class MdsDaemon:
             with idle():
                 await self._election.campaign()
             started = self._clock.monotonic()
+            # This writes a marker to etcd and applies all changes up to it. The result is None if the standby's copy
+            # cannot be proved complete, and the term then loads the records itself.
             tables = await self._standby.take(guarded.commit)
         finally:
             following.cancel()
@@ -291,6 +296,8 @@ class MdsDaemon:
             tables=tables,
             master_keys=self._master_keys,
         )
+        # A leader rejects requests while the renewal of its lease is overdue. If the lease turns out to have survived,
+        # the term continues, and that time must not count against clients and chunkservers.
         self._election.on_resumed = term.resume
         try:
             await term.start()

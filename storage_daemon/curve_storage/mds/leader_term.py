@@ -83,7 +83,7 @@ class LeaderTerm:
 
     `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader. No heartbeats or renewals
     are accepted then, so background work must not start either. `tables` are the current records, if this MDS
-    already has them.
+    already has them. `members` returns the highest feature level that each running MDS supports, by name.
 
     Attributes:
         ended: Set when this MDS must resign.

@@ -7,6 +7,10 @@ client, so there is one client for each purpose, such as uploads with a CRC.
 A *refusal* is an error that may apply to one object for ever, such as AccessDenied. Wrong credentials look the same,
 but are an outage that callers should wait out. To tell the two apart, the store reads the *marker*, the object that
 identifies the file system. Only if access to that is not denied too does a refusal count as permanent.
+
+Callers retry Unavailable. A permanent refusal is therefore raised as InvalidArgument for an upload, and as Corruption
+for a download. A `TransferWindow` limits the concurrent transfers in one direction. After timeouts it lowers that limit
+and finally lengthens the timeout, so that transfers still complete on a slow link.
 """
 
 from __future__ import annotations

@@ -2,7 +2,11 @@
 
 A checkpoint syncs a group's state to its own files, after which the group no longer needs its older entries. All groups
 share the WAL, so a single group without a recent checkpoint can keep it full. The WAL is then *stalled*, and all writes
-wait. Entries that even a checkpoint cannot release are left to the `Relocator`.
+wait. Entries that even a checkpoint cannot release are left to the `Relocator`: those that are uncommitted, or are kept
+for a member that is receiving a snapshot. It rewrites them at the end of the WAL, which frees their old segments.
+
+A group's `applied_bytes` is what it has applied since its last checkpoint. It cannot be checkpointed while its `raft`
+is None, which means that the replica is damaged, or while it is `installing` a snapshot that replaces its state.
 
 A checkpoint is *slow* if the state machine's `CheckpointPolicy` says that it can take long. Such a checkpoint runs in a
 task of its own, so that it does not delay those of the other groups. The WAL's `pool` holds its segment files: `limit`
@@ -140,6 +144,7 @@ class Checkpointer:
             group.checkpointed_at = host.clock.monotonic()
         host.metrics.checkpoints.observe(time.perf_counter() - started)
         raft = group.raft
+        # The replica may have been damaged, removed or created anew during the checkpoint.
         if raft is not None and engine.groups.get(group.id) is group:
             # The index also covers no-op and membership entries, which do not change the state machine.
             engine.checkpointed(group, index)

@@ -91,6 +91,7 @@ class LockManager:
         inode = await self._delegations.execute(SetLock(ino, lock), wait=wait)
         # Record the owner again, because a close in another thread may have removed the first record.
         await self._record_owner(ino, handle, lock)
+        # The metaserver returns the current inode with the lock, which shows whether the cached pages are outdated.
         if inode is not None:
             await self._refresh(inode)
             return
@@ -182,7 +183,13 @@ class LockManager:
                     self._handles.on_unlock(ino, owner)
 
     async def on_release(self, ino: int, handle: int) -> None:
-        """Release the locks that belong to an open file description, whose last descriptor has been closed."""
+        """Release the locks that belong to an open file description, whose last descriptor has been closed.
+
+        The caller holds the file's `releasing` mutex until it has removed the handle, so that exactly one release is
+        the last.
+        """
+        # `ever_locked` has the files on which a lock was requested since they were opened. `by_inode` has the handles
+        # of each file, and for each handle the owners that may hold locks through it.
         if ino not in self._handles.ever_locked or handle not in self._handles.by_inode[ino]:
             return
         await self._flush(ino)

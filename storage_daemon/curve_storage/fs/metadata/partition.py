@@ -9,7 +9,8 @@ later, from its *journal*. Each inode stores the ID of its last lease, which is 
 that ID. A *session* is the record of one mount.
 
 Part of a quota can be *promised* to mounts for changes that they have acknowledged but not yet sent: as the *share* of
-a lease, or as a *reservation* for staged writes. Other requests cannot use that part.
+a lease, or as a *reservation* for *staged* writes, which are still only on the mount's disk. Other requests cannot use
+that part.
 
 Quotas and space usage are separate books. A quota counts only the files that have a name or are open. The space usage
 counts all stored bytes, including overwritten and deleted data and what snapshots keep.
@@ -319,6 +320,7 @@ class Partition:
             if quota_dir is None:
                 if size > 0 or files > 0:
                     fail(errno.ESTALE)
+                # Deleting the directory has already taken its whole usage off the file system's quota.
                 return
             if checked and quota_dir.in_trash and (size > 0 or files > 0):
                 fail(errno.ESTALE)
@@ -395,7 +397,11 @@ class Partition:
             self.space_change(quota_dir).metadata += sign * size
 
     def _count_space(self, inode: Inode, *, deleted: bool) -> None:
-        """Add the change in an inode's space usage to `space_changes`. A deleted inode uses no space."""
+        """Add the change in an inode's space usage to `space_changes`. A deleted inode uses no space.
+
+        The change is measured against the inode's stored version, so call this before replacing or deleting that.
+        """
+        # `version` counts the changes of the content, and `last_slice_seq` the slices that were ever added.
         has_content = inode.last_slice_seq > 0 or inode.version > 0 or len(inode.preallocated) > 0
         # Other inodes used no space before and use none now, so their stored version need not be read.
         if has_content or inode.xattr_bytes or inode.target or self.removes_xattrs:

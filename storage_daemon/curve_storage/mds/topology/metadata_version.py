@@ -20,6 +20,10 @@ restore (`mds.restore`) does the same after it has recovered the missing metadat
 
 A *witness* is a chunkserver that has presented a matching mark in this term. The *grace period* is the time that a new
 leader gives the chunkservers to report (`heartbeat.grace`).
+
+A refusal is kept in `state.refusal`, and `state.check` raises it. An administrator can instead accept the loss of the
+newer data by setting `serve_older_metadata`. The MDS then never refuses, and settles as soon as most chunkservers have
+reported.
 """
 
 from __future__ import annotations
@@ -215,6 +219,11 @@ class MetadataVersionGuard:
         self._stamped = state.commits
 
     def _may_settle(self) -> bool:
+        """Return whether to abandon all other histories now. This happens at most once in each term.
+
+        The MDS cannot know whether such a history exists, because only chunkservers that are down may have seen it. It
+        therefore waits until those count as offline, and requires a majority to have accepted this one.
+        """
         config = self._context.config
         if not self._confirmation.is_set():
             return False
@@ -322,6 +331,7 @@ class MetadataVersionGuard:
             self._saw_unknown_disks = True
             self.latest = max(self.latest, mark.stamp)
         # A disk with a version up to `settled` is from a history that has been given up, and proves nothing new.
+        # One without any version cannot be dated, and so is not excused.
         elif not 0 < mark.stamp <= mine.settled:
             self._saw_unknown_disks = True
             self._refuse(

@@ -23,7 +23,8 @@ within the clone's size, and are not charged to the deleted volume as well. For 
 for its snapshots, and its clones read 6 GiB and 4 GiB of that. It is then charged 4 GiB.
 
 The measurements are `VolumeUsage` objects. `stored` is all that a volume has on the disks, `unshared` is the part that
-no snapshot or clone includes, and `shared` is what it reads from other volumes.
+no snapshot or clone includes, and `shared` is what it reads from other volumes. `allocated` is what its present
+contents would take without snapshots, and `held` is the rest of `stored`.
 """
 
 from __future__ import annotations
@@ -342,7 +343,8 @@ class SpaceLedger:
                 # Only purged clones refer to its snapshots, so what those hold is about to be freed.
                 charged = entry.size
             shared = self._shared(entry)
-            # The `min` leaves out held bytes that are reclaimable or about to be freed.
+            # The `min` leaves out held bytes that are reclaimable or about to be freed. For example, a volume of 10 GiB
+            # that stores 13 GiB has an excess of 3 GiB, but of 0 if only the trash needs its snapshots.
             excess = min(usage.stored, charged - reclaimable) - entry.size
         elif snapshot_need is Need.IN_USE:
             # The volume is deleted, but snapshots or clones that are in use still need a part of its data.
@@ -357,6 +359,8 @@ class SpaceLedger:
         else:
             # The volume is purged and nothing needs its data, so it is charged nothing.
             need = Need.NONE
+        # Until a deleted volume has been measured, its figures are estimates. They are charged, but `kept` and
+        # `reclaimable_accounts` leave them out.
         is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
         return Account(
             pool=entry.pool,
@@ -376,6 +380,7 @@ class SpaceLedger:
         )
 
     def _awaits_measurement(self, entry: EntryRecord) -> bool:
+        """Return whether a volume has not been measured since it was created, deleted or recovered."""
         # A volume that is purged during a rollback stays incomplete, and is never measured.
         if entry.pending_clone and entry.status == DELETING:
             return False

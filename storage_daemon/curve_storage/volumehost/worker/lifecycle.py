@@ -1,7 +1,8 @@
 """The life cycle and command line that all data processes share, and how they execute `ipc.messages`.
 
-The volume host starts each data process in its own session. The process passes through the stages opening, serving and
-stopping. During a live upgrade it waits in the stage standby after opening, until the host sends `Go`.
+The volume host starts each data process in its own session (setsid(2)), so that it outlives the host. The process
+passes through the stages opening, serving and stopping. During a live upgrade it waits in the stage standby after
+opening, until the host sends `Go`.
 SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it as `shutdown` describes.
 
 A process that takes over a FUSE descriptor (`--takeover`) asks the kernel to resend the requests that its predecessor
@@ -353,6 +354,8 @@ class Worker(ABC):
             self._session.stop_reading()
             await self._session.drain(DRAIN_TIMEOUT)
             await self._on_drained()
+            # On an old kernel, saving also stops all replies, so that no request is both answered here and run again by
+            # the successor. `abandon` then cancels the unfinished ones without answering them.
             self._save_requests(self._session)
             self._session.abandon()
         await self._on_stopped()
@@ -526,6 +529,7 @@ def serve(arguments: argparse.Namespace, component: str, name: str, create_worke
     set_process_name(name)
     logs.configure(arguments.log_level, component, arguments.node)
     if arguments.descriptor >= 0:
+        # Otherwise this process could, while exiting, wait forever for its own reply to the writes of an unmount.
         shutdown.release_mounts_last()
         os.set_blocking(arguments.descriptor, False)
         os.set_inheritable(arguments.descriptor, False)

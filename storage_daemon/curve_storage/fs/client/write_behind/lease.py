@@ -310,9 +310,10 @@ class HeldLease:
         self._queue(entry, size)
         self._used = self._now()
         for ino in entry.inos:
-            # The command has taken the inode out of the lease, by releasing it or by removing its last name.
+            # The command has taken the inode out of the lease, as `ReleaseInode` or the removal of its last name does.
             if ino not in self.inodes.by_ino:
                 self.leaving[ino] = self._applied + len(self._unsent)
+        # A change with the ID 0 serves no FUSE request, so the kernel will never ask for its reply again.
         if entry.request_id:
             self._pending_requests += 1
             eager.add_done_callback(self._on_request_done)
@@ -458,6 +459,8 @@ class HeldLease:
             changes=len(self._unsent), inos=inos[:100], names=_names(entries)[:100],
         )  # fmt: skip
         self._context.on_lost(inos)
+        # Have the metaserver raise the version numbers of these inodes. Cached copies that contain the lost changes
+        # then count as outdated.
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
             await self._context.send(InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
         # Cut the rejected entries off before the lease is released. Afterwards, `recover` in the next data process
@@ -505,6 +508,7 @@ class HeldLease:
         # rejected.
         self._applied = reply.applied if reply.journal_open else len(entries)
         for entry in entries[self._applied :]:
+            # The size only serves to hold back new commands, and an ending lease accepts none.
             self._queue(entry, 0)
         while not self.finished:
             await self._send()

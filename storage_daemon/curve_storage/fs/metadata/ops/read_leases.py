@@ -129,7 +129,8 @@ def release(partition: Partition, session_id: int, lease_id: int | None = None) 
     for each, lease in list(table.leases.items()):
         if lease.session == session_id and lease_id in (None, each):
             del table.leases[each]
-            # The mount's kernel may still cache answers from this lease, so the metaserver must track that from now on.
+            # The mount's kernel may still cache answers from this lease, and the metaserver has not seen which. This
+            # makes it treat the whole quota directory as cached there, and tell the mount about changes in it.
             partition.ended_leases.add(lease.quota_dir)
     leased = {(lease.quota_dir, each) for lease in table.leases.values() for each in lease.ranges}
     # Once no lease blocks a contended range, the waiting commands need only a moment to retry.
