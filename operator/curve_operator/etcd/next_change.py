@@ -12,6 +12,9 @@ database, and NOSPACE when a database has reached its quota. It rejects writes u
 otherwise be able to return without the votes and entries that it has acknowledged. With *host paths*, the operator
 chooses the node that holds each member's data, and avoids the *shunned* nodes, on which a member has failed to join.
 Otherwise the data is on PVCs, and Kubernetes places the members.
+
+A member's `down_since` is the time since which it has been down while etcd had a quorum. A node is *compromised* if the
+spec lists it as such, and its member is then replaced even if it works.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
                 f"{member.name} to recover; "
                 f"it will be replaced at {_format_time(_deadline(context, member))} unless it is back by then"
             )
+    # A CORRUPT alarm outlives its member and keeps etcd from accepting writes, so it is cleared after the removal.
     for member_id, kind in view.alarms:
         if kind == CORRUPT and member_id and all(member_id != each.id for each in view.members):
             return _disarm(context, membership, member_id, kind, "the corrupt member has been removed")
@@ -100,7 +104,12 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
 
 
 def _deadline(context: EtcdContext, member: Member) -> datetime:
-    """Return the time at which a member that is down, or has not joined, counts as lost."""
+    """Return the time at which a member that is down, or has not joined, counts as lost.
+
+    A member normally gets `replace_after` seconds. It gets longer if its absence has a harmless explanation: its node
+    is cordoned for maintenance, it is a learner that responds and is still receiving the data, or it is new and may
+    still be pulling its image. The last does not apply if its node is not ready, because it cannot be starting then.
+    """
     timeout = timedelta(seconds=context.settings.etcd.replace_after)
     node = context.node_of(member)
     is_cordoned_voter = member.votes and member.cordoned
@@ -208,6 +217,7 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
 
     member = min(
         filter(needs_defragmenting, membership.voters),
+        # Followers come first, so that the leadership has to move only once.
         key=lambda each: view.statuses[each.name].is_leader,
         default=None,
     )

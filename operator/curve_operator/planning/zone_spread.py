@@ -90,7 +90,8 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
     mds = observed.mds
     pool = mds.pool(desired.name)
     was_created = observed.status.meta_pool_created if desired.meta else observed.status.pool_created
-    # A pool that has never existed has no replicas to endanger.
+    # A pool that has never existed has no replicas to endanger. If it has existed, its absence is believed only if the
+    # MDS can be trusted, which is tested next.
     if mds.known and pool is None and not was_created:
         return None
     if doubt := mds_untrusted_reason(observed):
@@ -142,11 +143,14 @@ def report_spread(layout: ClusterLayout, plan: Plan) -> None:
 
     False does not degrade the cluster's health, because a single-node cluster cannot do better.
     """
+    # `layout.spread` has the results of `advance_spread`, and `plan.spread` the moves of etcd members and MDS pods.
+    # `layout.crowding` names the metaservers that are being removed because their node has another one.
     found = [*layout.spread, *plan.spread]
     if layout.crowding:
         found.append(
             SpreadProgress(MOVING, f"{len(layout.crowding)} metaserver(s) that share a node are being replaced")
         )
+    # With too few nodes there is nothing to wait for, so that is only reported.
     in_progress = [each for each in found if each.reason != TOO_FEW]
     for each in in_progress:
         plan.wait_for(each.text)

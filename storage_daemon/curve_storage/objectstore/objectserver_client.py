@@ -121,6 +121,7 @@ class ObjectServerClient:
                 with suppress(CurveError):
                     await self._renew()
                 return await self._attempt(kind, object_request, payload, min_timeout)
+        # These are the server's answers to the request. Any other error is reported as an outage of the store.
         except (NotFound, Corruption, NoSpace, InvalidArgument, PermissionDenied):
             raise
         except CurveError as error:
@@ -163,6 +164,7 @@ class ObjectServerClient:
             timeout = self._timeout
             relay = asyncio.get_running_loop().time() < self._relay_until
             was_connected = channel.connected
+            # The request names the holder, so that another server that has taken over its address refuses it.
             meta = encode(replace(object_request, holder=holder, suspect_holder=self._suspect_holder, relay=relay))
             pinging = redirected and not was_connected
             try:
@@ -175,7 +177,8 @@ class ObjectServerClient:
                 # Another process has the holder's address now, or the holder cannot open the volume.
                 if redirected and not error.leader:
                     self._suspect_holder = True
-                # Drop the connection, because a new one may lead to another server.
+                # Drop the connection, because a new one may lead to another server. Only a connection through the
+                # Service to a standby that knows the holder is kept, since it is the way back and may have to relay.
                 if holder or not error.leader:
                     await self._drop_connection(holder, channel)
                 if not hops_left:

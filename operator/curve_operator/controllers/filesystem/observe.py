@@ -4,6 +4,12 @@ Unless it uses S3, a CurveFilesystem provides its own object stores, each with a
 are numbered, and the first is 0. An administrator can let other file systems use them too. Such a file system *shares*
 the stores if it was created in one, and is a *guest* if it was given one as a further store. Both must be found,
 because deleting a store would destroy their data.
+
+A *location* is the URL of a store. `desired.store_number` maps the exact locations that the operator generates to the
+numbers of this resource's stores. `desired.store_reached_by` also accepts the other DNS names of their Services, which
+an administrator may have written for a guest. Both return None for any other store. In a `FilesystemRecord`, which is
+what the MDS knows of a file system, `store` is the location in which it was created, and `locations` has those of all
+its stores by its own store IDs, which are unrelated to these numbers.
 """
 
 from __future__ import annotations
@@ -112,7 +118,8 @@ async def observe(
             observed = replace(observed, cold_options=desired.options(secret, tiering.s3))
         except CurveError as error:
             observed = replace(observed, cold_options_error=str(error))
-    # The nodes are needed only to move apart two object servers that share one.
+    # The nodes are needed only to move apart two object servers that share one. `only_node` is set if all scheduled
+    # pods of a store are on the same node.
     if observed.only_node or any(view_of(observed, number).only_node for number in added):
         nodes = await list_nodes(kube)
         daemons = await kube.list_all(StatefulSet, namespace, labels=names.selector(cluster_name), only_metadata=True)
@@ -237,13 +244,15 @@ async def _query_cluster(cluster: Cluster, desired: FilesystemSettings, observed
         cluster_id=cluster_id, record=record, sharing=tuple(sharing), guests=find_guests(desired, records.values())
     )
     try:
+        # These add what a restore of the metadata has found but nobody has adopted yet, and the stores' block volumes.
         reported = await with_findings(cluster.mds, reported)
         if desired.spec.s3 is None:
             reported = await with_volume(cluster.mds, reported, desired.name, observed.status.volume_id)
             reported = await with_added_volumes(cluster.mds, reported, desired.name)
     except CurveError as error:
         return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
-    # The remaining queries need a file system that is this resource's and has been completely created.
+    # The remaining queries need a file system that has been completely created and is this resource's. One of the same
+    # name in another store is not.
     if record is None or record.store != desired.store or record.state != "ready":
         return reported
     try:

@@ -19,6 +19,8 @@ stored in several files, its *layers* (see `copyset.layer_stack`).
 
 The callback of a proposal gets two outcomes: `refusal`, with which the state machine has rejected the committed
 command, and `error`, if Raft could not commit it.
+
+A read calls `request.reserve_reply` before it reads any data, which limits the memory that unread replies can take.
 """
 
 from __future__ import annotations
@@ -224,8 +226,11 @@ class ChunkService:
     ) -> Copyset | None:
         """Check a write, discard or deletion. Return its copyset if it may be proposed now, or raise the refusal.
 
-        None means that the caller has nothing left to do: the request has been answered, or it is passed to `retry`.
-        That happens after an election, and if `wait` is false and the check of a chunk would have to read the disk.
+        None means that the caller has nothing left to do. Either the request has been refused for an old `sn`, or it is
+        passed to `retry`. It is retried after an election, and if `wait` is false and a chunk's owner would have to be
+        read from the disk. With `wait`, that read blocks the event loop.
+
+        The state machine checks the writer again, because commands that are still in flight may fence it.
         """
         volume = meta.volume
         if request.identity is not None:
@@ -294,6 +299,7 @@ class ChunkService:
         """
         group = copyset.group
         self.space.check_growth(copyset, volume)
+        # A chunk may take its file only when the write is applied, so `_admission` counts these until `_on_created`.
         if not self._admission.admit(group, chunks, self.space.peer_capacity(copyset)):
             # If this disk has enough free files, it is a peer that is too full.
             if self._pool.accepts_new_chunk(len(self._admission) + len(chunks)):
@@ -439,6 +445,8 @@ class ChunkService:
         that are allocated to no volume are refused when a command is applied, because this replica may not have applied
         the allocation yet.
         """
+        # Layers have IDs from NEW_LAYER upwards, and no client may address one as a chunk. The comparison only saves a
+        # call.
         if copyset.allocations.is_foreign(chunk, volume) or (chunk >= NEW_LAYER and is_layer(chunk)):
             raise not_allocated_error(chunk, volume)
         try:
@@ -525,6 +533,7 @@ class ChunkService:
     ) -> None:
         if not leased:
             await self._host.read_barrier(meta.group)
+            # The entries that were applied during the barrier may have fenced this reader.
             _check_epoch(copyset, meta)
         data = await self.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
         request.reply(b"", data)
@@ -639,8 +648,10 @@ class ChunkService:
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
         _check_extent(meta.offset, meta.length, _MAX_READ_LENGTH)
+        # A peer that is about to drop its own copy asks for data that would survive a power failure here.
         copyset = await ensure_durable(self._group(meta.group), meta)
         where = f"chunkserver {self._host.member_id} chunk {meta.chunk}"
+        # `meta.applied` is the log index that a copy must have reached to be current for the peer.
         if copyset.applied < meta.applied:
             raise Unavailable(
                 "cannot supply data for a repair: this replica is behind in applying the Raft log",

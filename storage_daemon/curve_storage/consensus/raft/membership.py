@@ -136,6 +136,7 @@ class MembershipChange:
             return None
         # New members join as learners. The joint membership follows when they have caught up.
         new = tuple(member_id for member_id in target if member_id not in current.voters)
+        # This also removes the learners that an earlier change has left behind.
         if set(new) != set(current.learners):
             return Membership(voters=current.voters, learners=new, epoch=current.epoch)
         if all(self.is_caught_up(member_id) for member_id in new):
@@ -197,8 +198,8 @@ class MembershipChange:
         return latest
 
     def committed_since(self, commit: int) -> bool:
-        """Return whether a membership change has been completed since the commit index was `commit`.
+        """Return whether the current membership is not joint, and was committed after the commit index was `commit`.
 
-        That is the case if the current membership is not joint, and its entry is committed and has a higher index.
+        A leader that is not among the voters uses this to learn that its removal is complete, and then steps down.
         """
         return commit < self.log.config_index <= self.log.commit and not self.log.membership.outgoing

@@ -10,6 +10,9 @@ A reservation covers all staged writes of the mount in one quota directory, plus
 writes are admitted without a request. If another command needs that quota, the metaserver *recalls* the reservation,
 and the mount commits its staged writes in order to release it. The *write budget* is the amount of data that the
 metaserver currently lets the mount write to the quota directory (see `write_budget`).
+
+`file.growth()` is an upper bound on the quota that a file's staged writes will use once they are committed, and
+`file.growth(offset, length)` is the same with one more write. Their difference is what that write must reserve.
 """
 
 from __future__ import annotations
@@ -104,8 +107,8 @@ class StagingAdmission:
         After True, the caller must stage the write before it awaits anything else. After False, it must commit the
         write synchronously. Raises CurveError if the mount has ended.
         """
-        # A file without links counts towards no quota until it is marked `open_unlinked`. Its first write charges all
-        # of it, which a reservation for the write alone would not cover.
+        # A deleted file counts towards no quota until the metaserver learns that a mount has it open, and marks it
+        # `open_unlinked`. Its first write charges all of it, which a reservation for the write alone would not cover.
         if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
             return False
         account = self._accounts.get(inode.quota_dir)
@@ -122,6 +125,7 @@ class StagingAdmission:
             if self._now() < account.paused_until:
                 return False
             await self._reserve(account, inode.quota_dir, file.growth(offset, length) - file.growth())
+        # The metaserver may have granted less than was asked for, in which case the write is synchronous.
         return self._take_quota(account, file, offset, length)
 
     def on_out_of_space(self) -> None:
@@ -134,6 +138,7 @@ class StagingAdmission:
         Raises CurveError.
         """
         for quota_dir, account in list(self._accounts.items()):
+            # The high bits of an inode number are the number of its partition.
             if account.ino >> INO_BITS != partition_ino >> INO_BITS:
                 continue
             async with account.requesting:

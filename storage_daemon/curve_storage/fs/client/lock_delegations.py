@@ -8,6 +8,10 @@ asking for the next delegation for a while. `fs.metadata.ops.locks` is the serve
 Each delegation has a file in the mount's state directory, from which the next data process returns it after a crash. It
 is empty until a lock has changed, and then has the length (u32) and the CRC32C (u32) of the encoded table, and the
 table. The file is shorter than a page, so a crash of the process cannot tear a write to it.
+
+If that table cannot be read, the delegation is returned as *lost*. The metaserver then revokes the mount's locks on the
+file, and refuses its writes until the file has been closed. `calls.fatal_error` is set once this data process can no
+longer use the metaservers, and ends all waits and retries here.
 """
 
 from __future__ import annotations
@@ -202,6 +206,7 @@ class LockDelegations:
 
     def _activity_of(self, ino: int) -> _Activity | None:
         """Return a file's record, or None if the file has been closed, because nothing would remove it then."""
+        # `ever_locked` has the open files on which a lock has been requested since they were opened.
         if ino not in self._activities and ino in self._filesystem.handles.ever_locked:
             self._activities[ino] = _Activity()
         return self._activities.get(ino)
@@ -250,6 +255,8 @@ class LockDelegations:
         try:
             # After an error the delegation is returned too, because the request may have taken effect.
             with suppress(OSError, CurveError):
+                # The file is created before the request, so that no delegation exists without one if the process
+                # crashes.
                 flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
                 delegation.descriptor = os.open(self._directory / str(ino), flags, 0o600)
                 requested_at = self._now()
@@ -294,6 +301,7 @@ class LockDelegations:
     async def _send_return(self, command: ReturnLocks) -> None:
         while self._metadata.calls.fatal_error is None:
             with suppress(OSError, CurveError):
+                # `recalled` says that another mount has asked for the locks during the delegation.
                 if (await self._metadata.execute(command.ino, command)).recalled:
                     self._pause(command.ino)
                 self._remove_file(command.ino)

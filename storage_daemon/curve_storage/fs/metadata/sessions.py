@@ -18,6 +18,9 @@ last reported its open files. Garbage collection and the search for orphaned obj
 
 A mount uploads data as objects first, and then *commits* them with a command that adds them to a file. Until the
 upload, the data is a *staged write* on the node's disk. The *store table* lists the file system's object stores.
+
+A mount that has been out of contact for longer than its `limit` is *overdue*. It must drop its staged writes and
+journals, so that no write takes effect more than that time after the mount lost contact.
 """
 
 from __future__ import annotations
@@ -114,6 +117,7 @@ class MountSession(msgspec.Struct, array_like=True):
 
     def on_command(self, header: RequestHeader, clock: int) -> bytes | None:
         """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
+        # `rejection` has ruled out older generations. A newer one numbers its commands anew, so `low` may fall.
         self.low = max(self.low, header.low) if header.generation == self.generation else header.low
         self.generation = header.generation
         self.last_seen = clock
@@ -136,6 +140,7 @@ class MountSession(msgspec.Struct, array_like=True):
         """Return whether the data process that sent `header` may still ask for a cached reply."""
         if cached.generation == header.generation:
             return cached.number >= self.low
+        # A reply to an earlier process can be asked for only by its request ID. The other keys are negative.
         has_request_id = key > 0
         return has_request_id and not header.settled
 

@@ -93,7 +93,7 @@ class StandbyTables:
         """
         async with self._lock:
             if self._pause == _UNUSABLE_RETRY_SECONDS:
-                # Another member may have intact records.
+                # The last attempt has failed because of the records. Another etcd member may have intact ones.
                 self._client.fail_over(self._client.current)
             self._pause = INTERVAL_SECONDS
             try:
@@ -122,6 +122,7 @@ class StandbyTables:
                 return None
             try:
                 marker = await _mark(commit)
+            # etcd is full and cannot store the marker, without which the copy cannot be proved complete.
             except NoSpace:
                 self._copy = None
                 return None
@@ -191,6 +192,8 @@ class StandbyTables:
 
         The stream must begin with the first marker, and must have the last one no later than at its revision. Anything
         else shows that etcd's history is not the one in which the markers were written, and raises Aborted.
+
+        The last marker can appear before its revision, because a write whose reply was lost is sent again.
         """
         changes: list[Change] = []
         has_first_marker = False
@@ -220,6 +223,8 @@ def _apply(tables: Tables, change: Change) -> None:
     key = change.key.decode(errors="backslashreplace")
     if not change.deleted:
         tables.put(decode(key, change.value))
+    # `find_key` knows only the tables from which the MDS deletes records. After any other deletion, the copy is
+    # discarded.
     elif (present := tables.find_key(key)) is not None:
         tables.remove(present)
     else:

@@ -6,6 +6,9 @@ record too, so a request stops the runner before it changes the record, and star
 
 Metadata backups do not include the records. After a restore of the metadata, they are therefore rebuilt from the copies
 in the labels of the volumes (see `records`).
+
+A member that *has left* is no longer replicated, but stays in the record until its points are deleted. A deletion only
+marks the record. The runner does the work and then sets `is_removed`, after which the name is free again.
 """
 
 from __future__ import annotations
@@ -270,6 +273,8 @@ class ReplicationManager:
             stored = {each.settings.name: each for each in states.values() if each}
             recovery = await context.table.read_state(_RECOVERY, _Recovery) or _Recovery()
             has_damaged_record = len(stored) < len(states)
+            # `read_states` returns None for a damaged record. `recovery` is written last, so an interrupted rebuild
+            # after a restore is repeated.
             if recovery.restored_ms != restored_ms or has_damaged_record:
                 # The records cannot be trusted, so they are rebuilt from the copies in the labels of the volumes.
                 stored = records.recover(stored, await self._list_labelled())
@@ -326,7 +331,8 @@ class ReplicationManager:
                 )
                 if not was_short:
                     log.error("a replication deletes its recovery points to free space", replication=runner.local.name)
-                    # Restarting the runner interrupts its transfer, so that it deletes the points at once.
+                    # Restarting the runner interrupts its transfer, so that it deletes the points at once. `_load` may
+                    # have replaced it during the wait for the lock.
                     async with self._lock(runner.local.name):
                         if self._runners.get(runner.local.name) is runner:
                             await self._stop(runner.local.name)

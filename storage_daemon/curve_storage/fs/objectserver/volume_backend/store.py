@@ -19,6 +19,9 @@ object, and lets the chunkservers treat the next write as one to unwritten block
 
 The object server tests for two special objects with empty reads before it serves a request. The *marker* identifies the
 file system, and an object whose name ends with RELEASED_SUFFIX says that a mount was *released*, and must be refused.
+
+No other task runs between the end of a transaction and the return to its caller. Blocks that a transaction has chosen
+or freed are therefore safe from other puts, as long as the caller holds them before it next waits.
 """
 
 from __future__ import annotations
@@ -161,6 +164,7 @@ class VolumeObjectStore:
         The whole index stays in memory afterwards, so do not call this on a store that serves clients.
         """
         for number in range(self._pages.count):
+            # A pinned page is never evicted from memory.
             self._pages.pinned[number] += 1
             if self._pages.get(number) is None:
                 # The corrupt page may be unused. If it is needed, the transaction below fails.
@@ -181,6 +185,7 @@ class VolumeObjectStore:
         return entries, problems
 
     async def _begin(self) -> None:
+        # An index without pages belongs to a blank volume, or to a rebuild that has just begun.
         if not self._pages.count:
             await self._database.change(self._index.create)
             await self._pages.sync()
@@ -251,7 +256,7 @@ class VolumeObjectStore:
                     raise
         except NoSpace:
             with suppress(NotFound, Corruption):
-                # A retry of a put that already succeeded needs no space.
+                # A retry of a put that already succeeded needs no space. The extra byte reveals a longer object.
                 if await self._get(namespace, name, 0, len(data) + 1) == data:
                     return await self._pages.sync()
             raise
@@ -331,6 +336,7 @@ class VolumeObjectStore:
         # Run once even without names, because `_erase` then confirms that this writer has not been fenced.
         for at in range(0, len(names) or 1, _DELETE_BATCH_SIZE):
             freed: list[Extent] = []
+            # The hold refers to the list itself, so it covers each extent as soon as that is appended.
             with self._holding(freed):
                 try:
                     for name in names[at : at + _DELETE_BATCH_SIZE]:
