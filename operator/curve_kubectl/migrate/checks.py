@@ -4,6 +4,10 @@ A migration copies the *source*, which is the PVC's present PersistentVolume, to
 again on that. The source is retained as an *old volume*, to which `--back-to` can return. While the migration runs, the
 source is reserved for a temporary PVC in Curve's namespace, and an annotation on it holds the *record* of the progress.
 These checks run only while there is no record. See `plan` for the steps.
+
+`Request` has the command's options, and `Observed` the objects read from Kubernetes. In the latter, `labelled` has the
+PersistentVolumes that migrations of this PVC have marked, and `drivers` says for each of Curve's CSI drivers whether it
+provides shared files.
 """
 
 from __future__ import annotations
@@ -44,6 +48,8 @@ def find_source(request: Request, observed: Observed) -> tuple[PersistentVolumeC
     source = observed.volume_of(observed.claim)
     if claim is None:
         raise NotFound("cannot migrate a PVC that does not exist", todo="Check its name, and --namespace")
+    # `source` is set only if the PVC and its volume refer to each other. `volume` is the one that the PVC names, even
+    # if it is reserved for another PVC, which is `holder`.
     volume = observed.volumes.get(claim.spec.volume_name)
     holder = claim_ref_of(volume) if volume else ObjectReference()
     # The first step writes this reservation and the record in one update. A reservation without a record therefore

@@ -117,7 +117,8 @@ class MasterKeys:
         if self._keyring is None:
             return None
         needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
-        # The fingerprint of each key that the keyring must have, with the words that name it in the message.
+        # The fingerprint of each key that the keyring must have, with the words that name it in the message. The last
+        # active key is required even if it wraps nothing yet, because a keyring without it must be an older one.
         required = dict.fromkeys(_last_active(tables), "that was active last")
         required |= {key.fingerprint.hex(): repr(key.master) for key in needed}
         absent = required.keys() - {*map(self.wrapper.fingerprint, self.wrapper.names), *self._keyring.lost}
@@ -158,7 +159,8 @@ class MasterKeys:
     def accepted_key(self, tables: Tables) -> str | None:
         """Return the fingerprint of the master key that etcd records as active, or "" if that is unknown.
 
-        Return None if no keyring is configured.
+        It is the only key with which new backups may be encrypted, so "" allows none. Return None if no keyring is
+        configured.
         """
         if self._keyring is None and self.error is None:
             return None
@@ -175,13 +177,14 @@ class MasterKeys:
         recorded, because it may be discarded.
         """
         if self.is_lost(wrapped):
-            # The key has left the keyring, but this process may have read it earlier. It is then the only place that
-            # still has the key, so this cannot wait for an unfinished rotation.
+            # The key has left the keyring, but this process may have read it earlier. It then exists only in this
+            # process's memory, and a restart would lose the data, so this cannot wait for an unfinished rotation.
             is_due = wrapped.fingerprint.hex() in self._ever_read
         else:
-            # `previous` marks an unfinished rotation, which must end first. `find_master` returns "" for a key that was
-            # removed without being declared lost. Such a key is not used even if this process remembers it: it may have
-            # leaked, and its holder could plant a data key of their choice.
+            # An unfinished rotation must end first, because `previous` can name only one old key that copies need.
+            # `find_master` returns the master key's name, or "" if it was removed without being declared lost. Such a
+            # key is not used even if this process remembers it: it may have leaked, and its holder could plant a data
+            # key of their choice.
             is_due = not wrapped.previous and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
         return is_due and self.error is None and self._is_recorded(tables)
 

@@ -9,9 +9,12 @@ is the sequence number at that time. A chunk's layers form its *stack*, and the 
 *origin*, from which it reads all other blocks. Sets of blocks are integers with one bit for each block.
 
 A cut lists all snapshots that should exist, and takes effect only if its `version` is the volume's highest yet. It can
-*hold* back the replies to the volume's writes, until RELEASE arrives or `hold_ms` have passed. To *flatten* a clone is
-to copy the blocks that it reads from its origins, which makes it independent. RETIRE frees the current data of chunks
-after a rollback or a purge, and leaves that of snapshots and clones.
+*hold* back the replies to the volume's writes, until RELEASE arrives or `hold_ms` have passed. This makes a group
+snapshot consistent: an application cannot issue a write that depends on one which the snapshots lack.
+
+To *flatten* a clone is to copy the blocks that it reads from its origins, which makes it independent. RETIRE frees the
+current data of chunks after a rollback or a purge, and leaves that of snapshots and clones. KEY_RECORDS stores copies
+of the wrapped data keys of volumes, which like the facts serve a restore of the metadata.
 
 A *read barrier* waits until this replica has confirmed that it leads and has applied all committed entries.
 """
@@ -118,8 +121,9 @@ class SnapshotService:
         # The random stamp tells this cut from one with the same numbers after the disks were reverted to an earlier
         # state. The leader chooses it, so that all replicas store the same one.
         await self._propose(copyset, msgspec.structs.replace(meta, stamp=secrets.token_bytes(16)))
-        # All replicas must agree on which chunks have data from before the first snapshot. They cannot each consult
-        # their own files, because they free emptied ones at different times, so the leader proposes its list.
+        # Only a chunk that was written before the first snapshot has an ordinary chunk file at the bottom of its stack.
+        # Stacks are replicated state, but the replicas free emptied files at different times, so they cannot each
+        # consult their own. The leader therefore proposes its list. Until then, every chunk is assumed to have one.
         cuts = copyset.layers.volumes.get(meta.volume)
         if cuts is not None and cuts.older_chunks is None:
             await self._propose(copyset, survey(copyset, meta.volume))
@@ -171,6 +175,7 @@ class SnapshotService:
             # Read the headers of the chunk files ahead, so that `chunk_changes` does not block the event loop on them.
             await prefetch_bases(copyset, locate(copyset, chunk, meta.volume, meta.snapshot, ALL_BLOCKS))
             self._chunks.check_chunk(copyset, chunk, meta.volume)
+            # A chunk that is still being restored from a backup lacks blocks, which must not be reported as unwritten.
             copyset.allocations.check_restored(chunk, 0, CHUNK_SIZE)
             changes.append(chunk_changes(copyset, chunk, meta.volume, meta.base, meta.snapshot))
         # Check last that both snapshots still exist. During the loop, a repair may have fetched blocks from a peer that

@@ -10,8 +10,9 @@ index (`GroupLog`) changes as soon as a record is appended, but a truncation, re
 only in `finish`, because a crash before that would bring their entries back into use.
 
 A *relocation* copies old entries that a group still needs to the end of the WAL, so that their segments can be
-reclaimed. A group's *base index* is the index just before its first entry in the WAL. Each segment begins with the
-state of every group, so recovery does not depend on reclaimed segments.
+reclaimed. One that takes several batches is tracked in `_copyings`. A group's *base index* is the index just before its
+first entry in the WAL. Each segment begins with the state of every group, including where its log ends, so recovery
+does not depend on reclaimed segments.
 
 If a new segment is needed and none is ready, the WAL is `stalled`: appends are queued in order until one is available.
 
@@ -165,7 +166,11 @@ class SharedLog(RelocatingAppender):
         self._token(token)
 
     def save_external(self, log: GroupLog, entry: LogEntry, write: PayloadWrite) -> None:
-        """Append an entry to the WAL without its payload, which `write` stores elsewhere and syncs before the entry."""
+        """Append an entry to the WAL without its payload, which `write` stores elsewhere and syncs before the entry.
+
+        The payload goes directly to its final place, such as a chunk file, so that it is written only once. There is no
+        token, because the caller follows this with a `save` whose token covers it.
+        """
 
         def put() -> bool:
             if not self._put_entry(log, external_entry(entry, write.reference)):
@@ -304,10 +309,11 @@ class SharedLog(RelocatingAppender):
         The batch may have moved entries to a newer segment, truncated logs or removed Raft groups.
         """
         self._synced = batch.sequence
-        # Relocations must be applied before truncations (`lowered`). Suppose that a segment has the entries 1 to 20,
-        # and that this batch completes a copy of 1 to 10 and then truncates the rest. In the other order, the copy
-        # would seem to cover the whole segment, and free it. Recovery would then learn from the next segment's state
-        # record that the log begins after entry 20, and would ignore the copies as obsolete.
+        # A copy frees a segment only if it includes the group's last entry there (`segment.last`), and a truncation
+        # lowers that index (`lowered`). Relocations must be applied first. Suppose that a segment has the entries 1 to
+        # 20, and that this batch completes a copy of 1 to 10 and then truncates the rest. In the other order, `last`
+        # would be 10, so the copy would free the segment. Recovery would then start at the next segment, whose state
+        # record still says that the log ends at 20. It would take 20 as the base, and ignore the copies as obsolete.
         self._apply_relocations(batch)
         for segment, group, last in batch.lowered:
             segment.last[group] = min(segment.last.get(group, last), last)
@@ -370,13 +376,19 @@ class SharedLog(RelocatingAppender):
     def blocking_groups(self) -> list[int]:
         """Return the Raft groups that prevent the oldest WAL segments from being reclaimed, oldest segment first.
 
-        These are the candidates for relocation. Only the older half of the needed segments is considered.
+        The host checkpoints these groups or relocates their entries. Only the older half of the needed segments is
+        considered, because segments are reclaimed oldest first, so freeing a recent one gains no space yet.
         """
         needed, _ = self.needed_segments()
         older = self.segments[len(self.segments) - needed :][: (needed + 1) // 2]
         return list(dict.fromkeys(group for segment in older for group in self._groups_needing(segment)))
 
     def _groups_needing(self, segment: WalSegment) -> list[int]:
+        """Return the groups that have entries in a segment which may not be discarded yet.
+
+        `releasable` is normally the index of the group's checkpoint. It is lower while later entries are kept for a
+        member that is receiving a Raft snapshot.
+        """
         return [
             group
             for group, last in segment.last.items()

@@ -63,6 +63,7 @@ async def markers_on_object_servers(cluster: Cluster, location: str = "") -> dic
         table = StoreTable.decode(each.store_table)
         locations = table.locations(each.store)
         matching = [one for one in table.in_use if server_of(locations[one]) and location in ("", locations[one])]
+        # The marker names the location in the table's entry, which unlike `locations` is empty for store 0.
         if len(matching) == 1:
             markers[each.id] = marker_content(each, table.entries[matching[0]].location)
     return markers
@@ -80,7 +81,7 @@ async def has_objects_without_marker(store: ObjectStore) -> bool:
 async def check_permissions(store: ObjectStore, location: str) -> None:
     """Verify that the credentials of an S3 store may write, list and delete. Raises CurveError."""
     if location.startswith("s3://"):
-        with suppress(NoSpace):  # A full bucket must not prevent a key rotation.
+        with suppress(NoSpace):  # A full bucket must not prevent the replacement of its credentials.
             await store.put(_PROBE, b"probe")
         await store.listing("")
         await store.delete([_PROBE])
@@ -171,7 +172,8 @@ async def create(
 async def _format(metadata: RemoteMetadataClient, command: FormatPartition) -> bool:
     """Format all partitions. Return False if one of them belongs to an import.
 
-    Formatting can be repeated. It fails with EEXIST only for an imported partition, because others may be missing.
+    Formatting a partition again changes nothing, so an interrupted creation can continue. A partition that an import
+    has written replies with EEXIST instead: that import was interrupted, so part of its dump may be missing.
     """
     for partition_ino in metadata.partition_inos:
         if (await metadata.execute(partition_ino, command, expected=(errno.EEXIST,))).errno:
@@ -275,6 +277,8 @@ async def delete(
                 await stores.check(store_id)
     async with _connect(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, metadata):
         try:
+            # A pending partition is one that is being added, and may have been formatted already. Each request is
+            # routed by an inode number, whose high bits are the partition number.
             for each in () if leave_metadata else (*grant.filesystem.partitions, *grant.filesystem.pending_partitions):
                 await metadata.execute(each.number << INO_BITS | ROOT_INO, DropPartition())
         except (DeadlineExceeded, Unavailable) as error:
@@ -302,7 +306,8 @@ def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:
 async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_objects: bool) -> None:
     """Raise InUse if the file system has a snapshot, including one that is being taken or is still being read."""
     try:
-        # A snapshot is unnamed until it is complete. Reading the lists in this order cannot miss one that moves.
+        # A snapshot moves from the unnamed list to the named one when it is complete. If the named list were read
+        # first, one that completes between the two reads would be in neither result.
         unnamed = await snapshot_list.list_all(metadata, unnamed=True)
         named = await snapshot_list.list_all(metadata)
     except (DeadlineExceeded, Unavailable) as error:

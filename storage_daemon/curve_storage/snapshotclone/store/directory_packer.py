@@ -15,7 +15,11 @@ None of the cuts depends on how slices store the content, so compaction and tier
 
 A *piece* is the unit that a backup stores and shares, and a *page* is a group of pieces that can be shared as a whole.
 The *identity* of either changes whenever its content may have changed, and is known without reading the data. A *slice*
-is one write to a range of a file, as the file system stores it.
+is one write to a range of a file, as the file system stores it, and lies within one *chunk* of 64 MiB.
+
+The tree arrives as a sequence of *items*: inodes, links, extended attributes and slices. Items refer to a file by its
+`index`, which is its position among the tree's inodes. A page's *key* lets the next backup find the corresponding page
+of this one. PIECE_BYTES is 256 KiB, and OBJECT_SIZE is 4 MiB. Only the pieces of volumes have a `number`, so it is 0.
 """
 
 from __future__ import annotations
@@ -132,7 +136,8 @@ class _PageGrouper:
         self._pieces.append(piece)
         self._weight += weight
         is_too_heavy = self._weight >= 4 * _PAGE_WEIGHT
-        # The limit ends a page for which no hash does. Such a cut depends on what came before it, but is rare.
+        # The limit ends a page for which no hash does. Such a cut depends on what came before it, but is rare. The high
+        # bits of the key serve as the piece's hash.
         if is_too_heavy or _is_boundary(key >> 32, weight, _PAGE_WEIGHT):
             yield from self.end_page()
 
@@ -207,6 +212,7 @@ class _DataStream:
         # The inode number and the offset remain the same when the run is overwritten or other files are added.
         position_hash = _hash(_TWO_NUMBERS.pack(first.item.ino, first.start))
 
+        # A full-size run must be a piece of its own, so it ends the open piece here and its own one below.
         if self._open is not None and (is_full_size or self._open.size + length > MAX_PIECE_BYTES):
             yield from self.end_piece()
         if self._open is None:

@@ -8,7 +8,7 @@ lost, or the disk was full and the other replicas hold the data. It is fetched f
 available.
 
 A chunk that has a file can have *bad* blocks, which must be fetched too. The copy must come from a peer that has
-applied the last change to the block, and how far that is depends on the kind of block:
+applied the last change to the block, and the log index that proves this depends on the kind of block:
 
 - A block that was never stored here was usually dropped for lack of space. The log index after which it has not changed
   is recorded, so even a peer that lags behind this replica can supply it. These blocks and the index are kept when the
@@ -169,7 +169,10 @@ class ChunkDirectory:
         # The chunks that have a spare file, as the module's docstring defines it.
         self._spare: set[int] = set()
         self.has_unsynced_names = True
-        """Whether a file may have been renamed into the directory since it was last synced for a payload."""
+        """Whether a file may have been renamed into the directory since it was last synced for a payload.
+
+        If so, the next payload write also syncs the directory, or a power failure could lose a held file's name.
+        """
 
     def load(self, meta: CopysetMeta) -> None:
         """Reconcile a copyset's chunk files with the list in its last checkpoint. Raise OSError on failure.
@@ -367,8 +370,9 @@ class ChunkDirectory:
         """
         self.check_not_removed()
         if chunk not in self._chunks and chunk not in self._spare:
-            # Until the write is applied, the leader counts this chunk as still needing a file, although it takes one
-            # here. Near the end of the pool, counting it twice would refuse other writes too early.
+            # The leader admits a new chunk only if the free files suffice for all new chunks whose writes are not
+            # applied yet. A file that is taken here counts twice until then: as no longer free, and as still needed.
+            # With few files left, that would refuse writes that fit, so the payload stays in the log instead.
             if not self._pool.accepts_new_chunk(_MIN_FREE_FILES):
                 return False
             self._pool.take(self.path / chunk_file_name(chunk))
@@ -507,8 +511,9 @@ class ChunkDirectory:
         """
         chunk_file = self._chunks[chunk]
         path = self.path / received.name
-        # The name starts with another prefix, so cleanup after a crash only unlinks it and does not recycle a file
-        # still in use. The rest of the name tells the pool whether it is a layer.
+        # The hard link keeps the old file for the pool when the rename replaces it. After a crash between the two, the
+        # link still refers to the live file. Its prefix makes the cleanup only unlink it, instead of recycling that
+        # file. The rest of the name tells the pool whether it is a layer.
         old_path = received.with_name(f"replaced_{received.name}")
         try:
             os.link(path, old_path)
@@ -589,6 +594,7 @@ class ChunkDirectory:
         # `mark_dirty` would skip the chunks that were taken but not flushed, because their flag is still set.
         waiting = set(map(id, self._dirty))
         for chunk in chunks:
+            # The chunk may have been deleted, closed or replaced since it was taken, so look up its present file.
             current = self.get(chunk.id)
             if current is not None and id(current) not in waiting:
                 current.dirty = True

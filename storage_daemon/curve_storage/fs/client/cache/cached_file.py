@@ -1,6 +1,7 @@
 """The on-disk format of one cached file, which may be complete or partial.
 
-A *piece* is PIECE_SIZE bytes of the file. The *stamp* identifies the version of the file's content.
+A *piece* is PIECE_SIZE bytes of the file. The *stamp* identifies the version of the file's content. The *digest* is a
+hash of the file's identity, the stamp and all checksums, which shows that they belong together.
 
 `<ino>` is a sparse file with the data at its real offsets. `<ino>.sums` starts with a header of u64 values: the
 `ContentStamp`, the digest and the mount ID. The CRC32C of each zero-padded piece follows as a little-endian u32, where
@@ -245,7 +246,11 @@ class CachedFile:
         return not self.foreign
 
     def advance(self, stamp: ContentStamp, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
-        """Update the cached file to the next content version, `stamp`, by copying the changed ranges from `read`."""
+        """Update the cached file to the next content version, `stamp`, by copying the changed ranges from `read`.
+
+        `ranges` must be everything that differs from the cached version, because all other pieces are kept as they are.
+        This is therefore used only for a write. The stamp changes last, when all pieces match it.
+        """
         for start, end in ranges:
             # The pieces from `low` to `high` are overwritten completely. The last piece of the file may be short. With
             # pieces of 64 KiB, a write from 100 to 300 KiB replaces 128 to 256, and is merged into the pieces at 64 and
@@ -294,7 +299,10 @@ def _digest(data: bytes) -> int:
 
 
 def _padded_checksums(data: Buffer) -> array[int]:
-    """Return the checksums of the data as the checksum file stores them: with the last piece padded, and never 0."""
+    """Return the checksums of the data as the checksum file stores them: with the last piece padded, and never 0.
+
+    The padding keeps the checksum of the last piece valid when the file grows and leaves zeros after its old end.
+    """
     sums = compute_checksums(data)
     if missing := -len(data) % PIECE_SIZE:
         sums[-1] = crc32c(_ZEROS[:missing], sums[-1])

@@ -81,7 +81,8 @@ class StagingFile:
     def __init__(self, directory: Path, ino: int, number: int) -> None:
         """Open or create a staging file and index its records.
 
-        A torn last write was never acknowledged and is removed.
+        A last write that is cut short (torn) was never acknowledged, and is removed. A complete header with a wrong
+        checksum is different: acknowledged writes may follow it, so `check_recovered` makes the commit fail.
         """
         self.number = number
         self.extents: ExtentMap[_Record] = ExtentMap()
@@ -213,7 +214,8 @@ class StagingFile:
     def mark_committed(self, end: int) -> None:
         """Record that the staged writes below the file offset `end` are committed, so that they are not sent again.
 
-        If the disk is full, the record is not written, and a later data process will not know it.
+        If the disk is full, the record is not written. After a crash, the next data process then sends those writes
+        again.
         """
         self.extents.remove_before(end)
         time = os.fstat(self._file).st_mtime_ns
@@ -241,7 +243,11 @@ class StagingFile:
         self.time = time
 
     def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
-        """Return the staged data within a range of the file, as (offset, data) pairs."""
+        """Return the staged data within a range of the file, as (offset, data) pairs.
+
+        This serves the application's reads. It verifies nothing, because a checksum covers only a whole record. The
+        data is verified when it is committed.
+        """
         found = []
         for low, high, record in self.extents.within(start, end):
             data = os.pread(self._file, high - low, record.locate(low))
@@ -251,7 +257,10 @@ class StagingFile:
         return found
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return the data of a range that has been written without gaps, and do not verify it."""
+        """Return the data of a range that has been written without gaps, and do not verify it.
+
+        This copies data that has just been verified and committed into the disk cache.
+        """
         found = self.extents.within(offset, offset + length)
         places = [(record.locate(low), record.locate(high)) for low, high, record in found]
         first = min(low for low, _ in places)

@@ -30,6 +30,7 @@ The next two constants are the offsets of the inode number and the name.
 _INO_OFFSET: Final = 9
 _NAME_OFFSET: Final = 17
 _SCANNABLE_KINDS: Final = (keys.SLICE, keys.XATTR)
+"""The kinds of keys in `LeasedInode.keys`. Directory entries are kept separately, and can be read only by name."""
 
 
 # This is control flow rather than a failure: the caller fetches what is missing.
@@ -46,9 +47,11 @@ class LeasedInode:
 
     Attributes:
         inode: The encoded inode.
-        directory: The directory in which the inode was found, or the inode itself if it is a directory.
+        directory: The directory in which the inode was found, or the inode itself if it is a directory. If another
+            mount needs the inode, the conflict is attributed to this directory.
         complete: Whether all of its directory entries or slices are known.
-        missed: The number of names that had to be looked up at the metaserver.
+        missed: The number of names that had to be looked up at the metaserver. After enough of them, the client fetches
+            the whole directory instead.
         entries: The known directory entries by name. None means that the name is known not to exist.
         keys: Its slices and extended attributes, by key.
     """
@@ -88,7 +91,7 @@ class LeasedInodes:
         leased_inode = LeasedInode(
             encode(inode),
             inode.ino if inode.is_directory else directory,
-            # An empty directory, or a file that has never been written, has nothing that could be unknown.
+            # These count a directory's entries, and the slices ever added to a file. If both are 0, nothing is unknown.
             complete=not (inode.entries or inode.last_slice_seq),
         )
         start = self._prefix + keys.key(keys.XATTR, inode.ino)
@@ -120,7 +123,8 @@ class LeasedInodes:
     def apply(self, changes: Mapping[bytes, bytes | None], inodes: Mapping[int, Inode], directory: int) -> None:
         """Apply the changes of one command, and remove the inodes that have left the lease.
 
-        `directory` is the parent of any inode that the command has created.
+        `changes` has the keys that the command has written, with None for a deletion. `inodes` has the inodes that it
+        has changed, whose `lease` is 0 if they have left the lease. `directory` is the parent of any new one.
         """
         by_ino = self.by_ino
         for ino, inode in inodes.items():
@@ -132,7 +136,8 @@ class LeasedInodes:
                 by_ino[ino] = LeasedInode(encode(inode), ino if inode.is_directory else directory, complete=True)
         for key, value in changes.items():
             kind = key[_KIND_OFFSET:_INO_OFFSET]
-            # The copy keeps only directory entries, slices and extended attributes.
+            # Other keys, such as the listing index, are not kept. The metaserver writes them itself when it runs the
+            # same command from the mount's journal.
             if kind != keys.ENTRY and kind not in _SCANNABLE_KINDS:
                 continue
             leased_inode = by_ino.get(int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET]))
