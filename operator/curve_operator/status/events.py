@@ -80,6 +80,7 @@ def _condition_events(before: Status | None, after: Status) -> list[EventText]:
     previous = {item.type: item.status for item in before.conditions} if before else {}
     events = []
     for condition in after.conditions:
+        # Without a backup target `BackedUp` is False, but that is the administrator's choice and not a failed backup.
         if previous.get(condition.type) == condition.status or condition.reason == NO_BACKUP_TARGET:
             continue
         key = (condition.type, condition.status)
@@ -94,6 +95,7 @@ def _condition_events(before: Status | None, after: Status) -> list[EventText]:
 def _health_event(subject: str, before: Status | None, after: Status) -> EventText | None:
     """Return the one event for a change of health or of its root cause, or None if there is no such change."""
     old, new = _health(before), _health(after)
+    # Only a recovery is reported here. A resource that becomes healthy after its creation gets the event of its phase.
     if new == "Healthy":
         recovered = old in ("Degraded", "Unavailable")
         return EventText("Normal", f"{subject}Healthy", after.message) if recovered else None

@@ -11,8 +11,9 @@ A *shared* volume is attached to several nodes, of which one at a time, the *own
 node the owner.
 
 The base class `Worker` calls `_open`, then `_serve`, and `_close` before the process exits. In an upgrade the successor
-is started with `--standby`: it waits between the first two steps, while its predecessor still serves. On kernels that
-cannot resend requests, a process saves its unanswered ones in a file for its successor.
+is started with `--standby`, and waits between the first two steps until the volume host tells it to serve. Its `_open`
+may already fence the predecessor, which has therefore been told beforehand to leave failed requests unanswered. The
+kernel resends those to the successor. On kernels that cannot, a process saves them in a file for its successor.
 """
 
 from __future__ import annotations

@@ -90,8 +90,9 @@ class SegmentLayout:
     ) -> None:
         """Start with no changes.
 
-        `unreached` is None unless copysets or chunkservers were skipped. Segments with a serial number below
-        `restored_serial` were allocated before the previous restore.
+        `unreached` has the copysets that have not answered. It is None if nothing was skipped, so that the reports are
+        complete, and may be empty if only chunkservers were. Segments with a serial number below `restored_serial` were
+        allocated before the previous restore.
         """
         self._restored_serial = restored_serial
         self._tables = tables
@@ -133,7 +134,8 @@ class SegmentLayout:
         known = self._tables.snapshots.get(entry.id, ())
         is_same &= old is not None and all(sn >= old.sn or sn in known for sn in self._numbers)
         # `has_data` has a key for every segment that the copysets report. The counts match if those are exactly the
-        # recorded segments and the new ones.
+        # recorded segments and the new ones. A segment that is both recorded and in `found` is counted twice, which
+        # normally just causes all indices to be examined.
         counts_match = len(traces.has_data) == len(present) + len(held) + len(traces.found)
         if is_same and counts_match:
             return sorted(self._found)
@@ -180,6 +182,7 @@ class SegmentLayout:
         substitute = min(places.values())
         pool, _ = substitute
         copysets = [places.get(position, substitute)[1] for position in range(CHUNKS_PER_SEGMENT)]
+        # `born` starts as the volume's present number, which no snapshot includes. `_with_birth` then lowers it.
         segment = SegmentRecord(
             volume=self._entry.id, index=chunk_ids.index_of(first), pool=pool, first_chunk=first,
             copysets=pack_ids(copysets), born=self._entry.sn,
@@ -205,7 +208,10 @@ class SegmentLayout:
         return segment, True
 
     def _last_allocation(self, segment: SegmentRecord) -> int:
-        """Return the highest generation of a segment's chunks or, if they have none, its serial number."""
+        """Return the highest generation of a segment's chunks or, if they have none, its serial number.
+
+        Generations and serial numbers come from the same counter, so either tells which allocation is the latest.
+        """
         parts = self._traces.found.get(segment.first_chunk, {}).values()
         return max((generation for part in parts for _, generation in part.generations), default=_serial(segment))
 
@@ -243,7 +249,8 @@ class SegmentLayout:
         used = list[SegmentRecord]()
         for segment in segments:
             if self._is_pending(segment):
-                # The cleaner repeats the clone or rollback with the same chunk IDs, unless the volume was purged.
+                # It gets no record now, because the cleaner repeats the clone or rollback, which stores one with the
+                # same chunk IDs. That does not happen if the volume was purged, so the segment is freed then.
                 if self._entry.status == DELETING:
                     records.append(segment.as_freed())
             elif self._is_current(segment) or self._snapshots_with(segment):

@@ -14,7 +14,11 @@ read may have to go, so long chains are flattened automatically (see `admission`
 `sn` is a snapshot number. A volume's own `sn` is the number that its writes carry, and is above those of all its
 snapshots. A segment belongs to the snapshots from the number at which it was `born` until the one at which it `died`.
 A *cut* tells the copysets a volume's `sn` and its list of snapshots (`volumes.cuts`). The *facts* are the copy of its
-records that some copysets keep for a restore of the metadata (`volumes.facts`).
+records that some copysets keep for a restore of the metadata (`volumes.facts`). A volume's *epoch* identifies its
+present writer, and *fencing* makes the copysets reject older epochs.
+
+A clone's chunks must be in the same copysets as their sources. A clone is therefore *admitted* only if those particular
+disks have the space for it. Otherwise the caller gets FullCopyRequired.
 """
 
 from __future__ import annotations
@@ -137,12 +141,14 @@ class Clones:
             OutOfRange: The size is smaller than that of the source.
             Unavailable: A copyset did not answer in time. The clone may be completed in the background.
         """
+        # If a restore of the metadata has skipped unreachable copysets, the source's records may lack segments.
         restore_findings.check_nothing_skipped(self._tables, "create the clone")
         if (entry := self._find_existing(volume, sn, target)) is not None:
             await self.complete(entry.id, timeout)
             return self._namespace.find_volume("", entry.id)
         # Cloning the present contents takes a snapshot. The node's cache is flushed for it before the source is locked,
-        # because the flushed writes may need that lock to allocate segments.
+        # because the flushed writes may need that lock to allocate segments. The snapshot is taken even if the flush
+        # fails, and records the outcome as `flushed`.
         flushed = not sn and await self._snapshots.prepare(volume)
         try:
             # The source's lock keeps the snapshot from being deleted until the clone's record refers to it.
@@ -276,7 +282,9 @@ class Clones:
                         where=where,
                         todo="Retry",
                     )
-                # Clients that have the volume open know only the old segments, so a new epoch must fence them.
+                # Clients that have the volume open know only the old segments, so a new epoch must fence them. The next
+                # three fields describe the writers of the old epoch, and are reset with it. The rollback makes the
+                # volume share its own snapshot's data, which can lengthen its chain and so call for flattening.
                 entry = replace(
                     entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0,
                     status=CLONING, rollback_id=request_id,

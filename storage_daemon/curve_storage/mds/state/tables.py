@@ -6,7 +6,9 @@ really contains.
 
 `records` defines the record types and their terms. In short, a *held* segment was replaced by a rollback and is kept
 for snapshots, a *freed* one is out of use, and a *hidden* snapshot exists only for the volumes that share its data. A
-volume's *facts* are the copy of its records in some copysets, its *homes*.
+volume's *facts* are the copy of its entry, snapshots and writer sessions that some copysets, its *homes*, keep for a
+restore of the metadata. An *entry* is the record of a volume or a directory. A volume is *deleted* while it is in the
+trash, and has the status DELETING once it has been deleted permanently.
 """
 
 from __future__ import annotations
@@ -212,6 +214,7 @@ class Tables:
                 self.children.setdefault(record.parent, {})[record.name] = record.id
                 if not record.directory and record.parent != TRASH_ID:
                     self.live_bytes[record.pool] += record.size
+                # `sn`, the snapshot number, is 0 unless the volume is a clone or has had a snapshot.
                 if record.sn:
                     self.layered.add(record.id)
                     self.changed_layered.add(record.id)
@@ -510,6 +513,7 @@ class Tables:
 
     def segments_at(self, volume: int, sn: int) -> VolumeSegments:
         """Return the segments of a snapshot by index."""
+        # These are the present segments that existed at the snapshot, and those of it that a rollback has replaced.
         segments = self.segments_of(volume).copy(born_by=sn)
         for each in self.held.get(volume, {}).values():
             if each.belongs_to(sn):
@@ -610,7 +614,7 @@ class ClusterState:
         return count
 
     async def matches_store(self, *records: EtcdRecord) -> bool:
-        """Return False if etcd now holds a different version of any of these records."""
+        """Return False if etcd now holds a different version of any of these records, as after a restore of etcd."""
         for record in records:
             async for key, value in self._store.load(record.key):
                 if key == record.key and decode(key, value) != record:

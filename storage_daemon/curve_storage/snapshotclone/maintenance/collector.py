@@ -4,8 +4,9 @@ An object is deleted only if two consecutive passes have found it unused. The ti
 monotonic clock and stored in etcd, so neither a wrong clock nor a restart can shorten it. A pass handles one series at
 a time, which is the set of objects that the backups of one volume share, and so needs memory only for those.
 
-Nothing is deleted from a series if one of its indexes cannot be read, if the parent of a running backup was deleted, or
-if the series belongs to another cluster and has changed.
+Nothing is deleted from a series if one of its indexes cannot be read, or if the parent of a running backup was deleted,
+because the packs in use are then unknown. Several clusters can share a store, and none knows the running backups of the
+others. Nothing is therefore deleted from another cluster's series if it has changed since the previous pass.
 
 The objects of a series are mostly *packs*, which hold the data. Each complete backup has an *index*, which lists the
 packs that it uses. A running backup has only a *checkpoint* object, and shares the packs of an earlier backup, its
@@ -201,6 +202,7 @@ class Collector:
                 log.warning("cannot delete the unused backup data of a volume", series=series, error=str(error))
             state = await self._save(state, cursor=series, seen_bytes=state.seen_bytes + size)
         await self._context.verifications.forget_others(repository.known.by_series)
+        # The next pass needs only the marks of this one.
         self._unwritten = {key: marks for key, marks in self._unwritten.items() if key[0] == state.current}
         position = (state.position + self._verified_share(state)) % 1
         await self._save(CollectorState(previous=state.current, position=position, stored_bytes=state.seen_bytes))
@@ -282,7 +284,8 @@ class Collector:
         is_own: bool,
     ) -> None:
         """Delete the objects that the previous pass found unused too, and mark the other unused ones for the next."""
-        # Marks of any other pass are left over, and are collected like other unused objects.
+        # Marks of any other pass are left over, and are collected like other unused objects. A complete backup keeps
+        # its checkpoint, by which `_read_usage` finds it even if a listing omits its index.
         own_marks = [MARKS + state.previous, MARKS + state.current]
         used = {*map(checkpoint_name, usage.backups), *own_marks}
         for index in usage.indexes.values():

@@ -10,6 +10,10 @@ the number of a snapshot, and is 0 while the task has not taken its own yet.
 A *series* is the set of backups of one volume. A backup's *index* is the object that describes it, and its header has
 the backup's name, so a backup without a name is one whose index is unreadable. An *instant* restore creates a usable
 volume first, and copies the data afterwards. A *partial* restore writes zeros for data that is lost.
+
+A backup holds either a block volume or a quota directory of a shared file system, in which case `source.filesystem` is
+set. `Task.volume_id` identifies the volume or directory that a task creates, and is 0 until that exists. `user` is set
+only for requests through the REST interface.
 """
 
 from __future__ import annotations
@@ -93,6 +97,7 @@ class Manager:
         backups = Counter(each.key for each in listed if each.state == pb.STATE_DONE)
         manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
         readable = [each for each in manifests if not isinstance(each, CurveError)]
+        # A metadata backup needs the key that seals it, and the master keys that wrap the keys of its volumes.
         metadata = Counter(key for each in readable for key in {each.key, *each.master_keys})
         unreadable = sum(not each.name for each in listed) + len(manifests) - len(readable)
         uses = [
@@ -361,6 +366,7 @@ class Manager:
         # `replaces` is the ID of a volume that the task will move to the trash to take its path, or 0. The path is free
         # if only that volume has it, or nothing does and `replaces` is 0.
         occupied = present != task.target.replaces
+        # An unfinished task occupies the path too, although its volume may not have appeared there yet.
         for other in earlier:
             if other.instant and other.volume_id not in (0, present):
                 # Its volume was renamed or deleted, which frees the path.

@@ -5,7 +5,8 @@ bad.
 
 A *bad* block fails its checksum or is absent on this replica. Two further cases arise only after the disk was full. A
 *missing* chunk has no local file, so its data comes from peers. *Deferred writes* are committed but still in memory, so
-they are laid over whatever the file or the peers return.
+they are laid over whatever the file or the peers return. `deferred.overlay` does that. It takes the data and its bad
+blocks, and returns the current data and those bad blocks that no deferred write has replaced.
 
 `read_cached` and `read_into` are fast paths that never wait. They may decline any request, and the caller then uses
 `read`, which handles every case. `chunks.get(chunk_id, False)` accordingly raises BlockingIOError instead of waiting
@@ -169,6 +170,7 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
     """
     first = request.offset // BLOCK_SIZE
     count = request.length // BLOCK_SIZE
+    # A peer that is about to drop its own copy does not accept data that this replica has only in memory.
     if not request.deferred:
         raise Unavailable("this replica has no space for the chunk's content yet", where=where, todo="Retry later")
     chunk = copyset.chunks.get(request.chunk)
@@ -186,6 +188,7 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
         raise Corruption(
             f"cannot supply data for a repair: blocks {unknown[:8]} are bad on this replica too", where=where
         )
+    # `entries` has one checksum of 4 bytes for each block.
     entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
     # For each block with deferred changes, find out whether the last one is a write and not a discard. The file's
     # checksums for those blocks are outdated.

@@ -42,7 +42,11 @@ from curve_storage.fs.protocol.snapshots import InlineReference
 NOT_HELD: Final = b"\1"
 """The value of a CAPTURED key whose slice is newer than the snapshot. Any other such key stands for a reference."""
 _SHARED_GARBAGE: Final = 1 << 63
-"""Set in the `layout` part of the garbage key of a formerly shared slice, so that it differs from all other keys."""
+"""Set in the fourth number of the garbage key of a formerly shared slice, so that it differs from all other keys.
+
+An ordinary garbage key is (time, inode, sequence number, the inode's `layout` counter, quota directory). A shared slice
+may have outlived its inode, so the number and the session of its objects take the third and fourth places instead.
+"""
 _INLINE: Final = 1 << 63
 """Set in the second number of the key of an inline slice's record. No session ID is that high."""
 _RECORD_BYTES: Final = 80
@@ -104,6 +108,7 @@ def key_of(ino: int, objects: SliceObjects) -> bytes:
 
 def key_of_inline(reference: InlineReference) -> bytes:
     """Return the key of the record that counts the references to a slice whose data is stored in the metadata."""
+    # A compaction reuses sequence numbers, so the key also needs `digest`, a hash of the slice's offset and data.
     chunk = reference.offset // CHUNK_SIZE
     return keys.key(keys.SHARED, reference.ino, _INLINE | chunk, reference.seq, reference.digest)
 
@@ -171,6 +176,7 @@ def exclude_from_captures(partition: Partition, inode: Inode, seq: int, file_sli
         # Only after the writers have been resumed is a new slice certain to be later than the point in time.
         if capture.is_resumed and capture.covers(inode.quota_dir):
             marker = keys.key(keys.CAPTURED, snapshot_id) + key_of_slice(inode.ino, seq, file_slice)
+            # An existing marker may stand for a temporary hold, which the end of the capture must still drop.
             if partition.get(marker) is None:
                 partition.put(marker, NOT_HELD)
 
@@ -186,6 +192,7 @@ def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: S
             hold(partition, inode.quota_dir, key, file_slice)
     if (record := _take(partition, key)) is None:
         return False
+    # Borrowers are always in other quota directories, so a file in the owner's is the original one.
     if inode.quota_dir == record.quota_dir:
         record.original = False
         # If the slice is inline, this moves its data from the file to the record.
