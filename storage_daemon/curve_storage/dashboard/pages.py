@@ -2,7 +2,9 @@
 
 Each page is built from a `View`, which has only what the user may see, and from the query parameters of the URL.
 `view.cluster` is None for a tenant, who sees only the PVCs of some namespaces. `view.outage` says why the data is not
-current, and is otherwise empty.
+current, and is otherwise empty. `view.findings` are all problems, and `view.causes` are the same grouped by root cause,
+both with the worst first. `view.rates` has the load between the last two collections of data, and its `seconds` is 0
+until there are two. A `needs_cluster` page is refused to tenants.
 
 A *claim* is a PVC, or a volume without one. Both are described by a `Volume`, whose `path` is empty while the PVC is
 unbound, and whose `id` is 0 unless it is a block volume.
@@ -108,8 +110,10 @@ def _paginate(rows: Sequence[Any], query: Query, parameter: str = "page", size: 
 
 
 def _read_history(history: History | None, query: Query) -> Data | None:
+    """Return the points of a chart, with one column for each name in CHARTED, or None if nothing was measured."""
     time_range = _choose(query, "range", RANGES)
     points = history.read(time_range) if history else None
+    # An interval without a measurement is None in every column, so it suffices to test the first.
     if points is None or all(value is None for value in points.columns[0]):
         return None
     return {"times": points.times, **dict(zip(CHARTED, points.columns, strict=True))}

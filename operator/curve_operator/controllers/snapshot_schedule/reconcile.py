@@ -16,6 +16,9 @@ VolumeSnapshotContent (a *content*), the cluster-wide object that stands for a s
 a content outlives its VolumeSnapshot. A backup therefore expires in two steps: a round deletes the VolumeSnapshot and
 labels the content, and a sweep deletes the content with the data. The sweep first checks the content itself, because
 the round has decided from objects that a tenant can influence.
+
+A schedule's `keepDeletedDays` is how long its snapshots outlive their PVC or their namespace. A tenant can also request
+a run at once by changing an annotation, and `status.started_request` is the last value that has started one.
 """
 
 from __future__ import annotations
@@ -117,6 +120,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     This also deletes the data of backups that a schedule has expired. Raises the first error.
     """
     # The contents are listed after the other objects; `abandoned.Observed` explains why that race is harmless.
+    # `labels` has the name of the schedule, or "", for the UID of every VolumeSnapshot that exists.
     try:
         labels = {
             item.uid: sys.intern(item.metadata.labels.get(plan.LABEL_SCHEDULE, ""))
@@ -129,7 +133,8 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     bound = {each.handle for each in (await _list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(labels, {key: spec.keep_deleted_days for key, spec in specs.items()}, bound)
     selection = abandoned.Selection(observed, random.Random())
-    # The list is strict, because a content that cannot be decoded may import a backup, which must then be kept.
+    # A strict list fails on an object that cannot be decoded, instead of skipping it. Such a content might refer to the
+    # backup of another one, as the content for a restore does, and that backup must then be kept.
     async for content in kube.list(VolumeSnapshotContent, strict=True):
         selection.add(content)
     # A schedule may have recorded a higher keepDeletedDays during that long list, which must not be overwritten.
@@ -188,7 +193,8 @@ async def _patch_content(kube: KubeClient, name: str, **metadata: Mapping[str, s
 
 async def _expire_abandoned(kube: KubeClient, content: abandoned.Content, has_snapshot: bool) -> None:
     """Delete the VolumeSnapshot. If that is gone and has left its content, delete the content and its data."""
-    # A long sweep may have listed it many minutes ago. It may have been exempted or have completed since.
+    # A long sweep may have listed it many minutes ago. An administrator may have exempted it from expiry since, in
+    # which case `parse_content` returns None. Or it has completed, and must no longer be deleted as a failed backup.
     item = await kube.get(VolumeSnapshotContent, content.name)
     if item is None or (current := abandoned.parse_content(item)) is None or current.ready != content.ready:
         return
@@ -277,6 +283,7 @@ async def _reconcile(
     has_succeeded = planned.status.last_successful_time != before.last_successful_time
     is_edited = resource.metadata.generation != before.observed_generation
     if is_edited or (has_succeeded and spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS):
+        # Snapshots sort by the time of their run, so the newest of each volume is stored last.
         newest = {each.volume: each.content for each in sorted(observed.snapshots) if each.ready}
         record = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
         changes += [partial(_patch_content, kube, each, annotations=record) for each in newest.values()]

@@ -8,7 +8,8 @@ Each proposal or read carries an opaque token, which is passed back to the `Engi
 
 Start reading at `flush`. A group is *dirty* if its core may have output. A replica is *corrupt* if its log or state is
 damaged, and then has no core. It is *halted* if the next entry needs a newer version (see `version_halt`). An
-*external* entry is one whose payload the state machine has stored itself (see `consensus.payloads`).
+*external* entry is one whose payload the state machine has stored itself (see `consensus.payloads`). The machine
+already has that payload, so the entry is applied with an empty one.
 
 A *core* is the `Raft` object of one replica. It performs no I/O, and returns its output as a `Ready`. A proposal waits
 in `Group.queue` until a flush appends it to the log, and then in `Group.pending` until its entry is applied. A log's
@@ -48,6 +49,10 @@ _NEVER_TICKED: Final = float("-inf")
 _MAX_TICK_INTERVAL_SECONDS: Final = 3600.0
 """Seconds until the next scan of all groups if none of them has an earlier deadline."""
 _LOG_CHANGING_KINDS: Final = (APPEND, HIBERNATE)
+"""The messages that a replica drops while it refuses entries.
+
+HIBERNATE is among them because agreeing to it confirms the whole log and commits it.
+"""
 _MAX_UNAPPLIED_ENTRIES: Final = 256
 """With more unapplied entries before it, a payload stays in the WAL, because each would have to be checked."""
 MAX_RETAINED_EXTERNAL_ENTRIES = 256
@@ -570,7 +575,8 @@ class MultiRaftEngine:
         reads = group.reads
         group.reads = {}
         if group.raft is not None and self.groups.get(group.id) is group:
-            # The Raft core is still running and will report these reads as failed.
+            # The Raft core is still running, and fails these reads when it stops leading. `_collect` then needs their
+            # tokens.
             group.reads = reads
             return
         for token in reads.values():

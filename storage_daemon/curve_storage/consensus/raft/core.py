@@ -154,8 +154,9 @@ class Raft:
         if self.role is Role.LEADER:
             self._on_heartbeat_timer()
         elif not self.voter or self.disk_hangs or self.out.saving or self.follower.in_former_lease:
-            # Do not campaign yet: a vote, even this member's own, would have to wait for the disk or for a lease from
-            # before the restart.
+            # Do not campaign yet. This member's own vote must be durable before it counts, which cannot happen while
+            # the disk is stalled or still writing the previous term and vote (`saving`). The vote would also break a
+            # longer lease that this member granted before it was restarted.
             self._reset_election_timer()
         else:
             self.campaign()
@@ -167,6 +168,7 @@ class Raft:
         # Only replies to messages that are sent from now on may give this member a lease as the leader.
         self.leadership.reads.no_lease_before(self.clock.stamp())
         if self.role is not Role.LEADER and not self.hibernating:
+            # The leader's messages may be waiting unread, so the pause is no reason to start an election.
             self.deadline = self.election.postpone()
 
     def _on_heartbeat_timer(self) -> None:
@@ -349,6 +351,7 @@ class Raft:
         """Become a candidate in the next term. Requests are sent only once its own vote is durable."""
         self.role = Role.CANDIDATE
         self.out.set_term(self.out.term + 1, self.member_id)
+        # What this member has verified and acknowledged applied only to the leader of the previous term.
         self.follower.reset_replication()
         self.deadline = self.election.request_votes(VOTE)
 

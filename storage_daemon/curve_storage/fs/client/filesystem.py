@@ -21,6 +21,13 @@ unanswered requests, so this one must leave the staging files and the recorded e
 The kernel's page cache knows nothing of other mounts. `Inode.version` counts the changes of a file's content, and this
 module tracks which version the cached pages have, in `OpenFile` while the file is open and in `_cached_versions`
 afterwards. It compares versions when a file is opened, when the kernel fetches its attributes, and when it is locked.
+An `OpenFile` has these fields for that purpose:
+
+- `page_versions`: For each handle, the version that the cached pages are known to have. It decides whether the pages
+  survive a lock, and whether the next open keeps them.
+- `kernel_stamp`: The mtime and the version in the attributes that the kernel has last fetched.
+- `announced_version`: The last version that the kernel has learned of, which includes those of its own writes.
+- `kernel_size`: The size up to which the cached pages hold content, and not the zero padding of the last page.
 """
 
 from __future__ import annotations
@@ -255,6 +262,7 @@ class Filesystem:
             slices = await self.metadata.query(ino, GetSlices(ino, 0))
             inode = self.local_view(slices.inode)
         else:
+            # `uncached` says that the kernel will not cache these attributes, which the reply to an open lacks.
             inode = await self.query_inode(ino, GetInode(ino, uncached=True))
         # A negative time means that garbage collection has begun to remove the file.
         if inode.last_open_time < 0 and ino not in self.handles.by_inode:
@@ -324,6 +332,8 @@ class Filesystem:
         # The handle is writing again, so its next fsync need not repeat an error that it has already reported.
         self.handles.clear_reported(ino, handle)
         with self.using(ino) as file:
+            # Wait if the quota directory produces garbage faster than it is freed. This may fail with ENOSPC, except
+            # for a mapping, whose data the application has already written.
             await self._budgets.take(await file.content.get_inode(), len(data), may_refuse=handle != 0)
             # Each way of writing checks the handle's error only after its waits, in which a flush may drop writes.
             if flags & (os.O_APPEND | _SYNC_FLAGS):
@@ -542,6 +552,7 @@ class Filesystem:
             if ino in self.handles.by_inode:
                 await self.metadata.execute(ino, OpenUnlinked(ino))
                 self.open_unlinked.add(ino)
+                # The last handle may have been released during the request, when there was nothing to uncharge yet.
                 await self.uncharge_if_closed(ino)
 
     async def uncharge_if_closed(self, ino: int) -> None:

@@ -1,4 +1,12 @@
-"""Health checks of single chunkservers and metaservers, and of their disks."""
+"""Health checks of single chunkservers and metaservers, and of their disks.
+
+A `ChunkServerRecord` is what etcd stores about a server. Its `ServerState` is what this MDS leader has heard from it,
+including the last heartbeat (`beat`), and is None if it has sent none to this leader.
+
+A disk is *failing* after several I/O failures within a few days, even if it works at present. It is then drained
+automatically. It is *exempt* from that if other disks failed at the same time, because the cause is probably shared,
+and draining them all would leave no space for rebuilding.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +87,8 @@ def check_chunkserver(
             f"{describe_failures(record)}. Replace it; {recovery}. If the disk is healthy, run: "
             f"curve chunkserver activate {shell_word(record.id)}",
         )
+    # The advice of the next two branches, to drain the disk or to wait for a rebuild, does not fit one that is already
+    # being drained.
     elif online is not OnlineState.ONLINE and record.admin == PENDING and copysets:
         yield HealthReason(
             "chunkserver_offline" if online is OnlineState.OFFLINE else "chunkserver_unstable",

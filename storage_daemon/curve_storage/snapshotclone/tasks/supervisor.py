@@ -125,7 +125,8 @@ async def find_short_disks(context: TermContext, volumes: Sequence[int]) -> dict
     if not disks:
         return {}
     placement = await context.mds.topology.GetPlacement(mds_pb2.Empty())
-    # Both a disk and a volume are described by a bitmap of the replica sets that they are part of or use.
+    # A replica set stands for all copysets with the same members. Both a disk and a volume are described by a bitmap
+    # of the sets that they are part of or use, so a disk stores part of a volume if the two bitmaps overlap.
     sets_of_disk = defaultdict[int, int](int)
     async for position, replica_set in cooperatively(enumerate(placement.replica_sets)):
         for member in replica_set.members:
@@ -240,7 +241,8 @@ class Supervisor:
             log.warning("cannot find out how full a file system is; will retry", filesystem=name, error=str(error))
             return
         for run in runs:
-            # The part of the path after the file system's name is the name of the quota directory.
+            # The part of the path after the file system's name is the name of the quota directory, and the `size` of
+            # such a source is its quota, or 0 if it has none.
             directory = directories.get(run.task.source.volume_path.partition("/")[2])
             if (self._is_failing(run) and used > NEARLY_FULL_STORE) or (
                 directory and _is_in_the_way(directory, run.task.source.size, is_full=used > FULL)
@@ -286,6 +288,7 @@ def _is_in_the_way(directory: DirectorySpace, quota: int, *, is_full: bool) -> b
         return is_written or bool(usage.held_bytes > usage.snapshot_metadata)
     # Predict whether the metaservers will refuse its writes, by their own measure: its readable data, the data that
     # only snapshots keep (`held`), and the overwritten or deleted data that snapshots keep from being freed.
+    # `refused` means that they already do.
     kept = usage.live - usage.borrowed + usage.held + min(usage.hidden + usage.trash, in_snapshots)
     return is_written and (directory.refused or 0 < quota < kept)
 

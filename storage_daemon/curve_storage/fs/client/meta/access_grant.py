@@ -1,4 +1,12 @@
-"""Access to a file system as granted by the MDS: its location, its object store settings, its key and a token."""
+"""Access to a file system as granted by the MDS: its location, its object store settings, its key and a token.
+
+The *token* is what the metaservers and object servers require from a client. It expires, so a mount renews the whole
+grant periodically, and thereby also learns of new stores and options. The *data key* encrypts file contents. The MDS
+stores it encrypted with a master key, and sends `key_error` instead if it lacks that master key.
+
+A store is known by its *location*, such as an S3 URL. The store with which the file system was created has the empty
+location, and its address is `filesystem.store`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +34,7 @@ _MIN_RENEW_INTERVAL = 0.1
 _MAX_RENEW_INTERVAL = 10.0
 """The maximum seconds between token renewals.
 
-Renewals are also how a mount learns that it was released, and how the MDS knows that the mount's node is alive.
+Renewals are also how a mount learns that the MDS has ended it, and how the MDS knows that its node is alive.
 """
 
 _log = logs.get("files")
@@ -41,7 +49,7 @@ class AccessGrant:
             administrator.
 
     Attributes:
-        on_lost: Called when the MDS refuses to issue another token.
+        on_lost: Called when the MDS refuses to issue another token. The metadata client then fails all its requests.
     """
 
     def __init__(self, access: pb.Access, refresh: Callable[[], Awaitable[pb.Access]], generation: int = 0) -> None:
@@ -111,6 +119,8 @@ class AccessGrant:
 
     def _connect_store(self, cluster: Cluster, location: str) -> ObjectStore:
         """Return a client for the store at a location. The empty location stands for the file system's first store."""
+        # The metaservers keep a copy of the list of stores, but only the MDS has their options. After a restore of
+        # etcd, a store can therefore be listed without any.
         if location.startswith("s3://") and location not in self._options:
             raise Unavailable(
                 "the S3 options of this store are not known",

@@ -12,6 +12,8 @@ which of two overlapping slices is the newer. A *hole* is a slice without data, 
 A slice's data is in objects, or *inline* in the metadata. Inline data near the start of a file stays there, and other
 inline data is *temporary*, until compaction moves it to objects. *Garbage* is a removed slice whose objects are queued
 for deletion. *Preallocated* ranges are charged to the quotas in advance, but have no slices until they are written.
+A *capture* is a snapshot that is still being taken. A slice is *borrowed* if its objects were written for another
+file, their `origin`, as in a clone.
 
 A command blocks all others of its partition, so an operation on many slices is done in *steps*. Each step leaves a
 valid file and replies with EINPROGRESS, and the client repeats the command.
@@ -84,10 +86,11 @@ def write(partition: Partition, request: Write) -> InodeReply:
     _add_slices(partition, inode, request.slices)
     is_charged = inode.links > 0 or inode.open_unlinked
     if inode.layout and is_charged and partition.reserving_session:
-        # This write relies on a reservation. A file is charged for its stored bytes, including overwritten ones, but at
-        # most for its size, so a mount reserves nothing for writing within a file that has reached that limit. If the
-        # file is sparse, a compaction may since have lowered the charge without the mount's knowledge. The write is
-        # already acknowledged, so growth within the old size is charged without a check. Only the rest is checked.
+        # This write relies on a reservation, and the file has been compacted at some time. A file is charged for its
+        # stored bytes, including overwritten ones, but at most for its size. A mount therefore reserves nothing for
+        # writing within a file that has reached that limit. If the file is sparse, a compaction may since have lowered
+        # the charge without the mount's knowledge, so that this write raises it again. The write is already
+        # acknowledged, so what it adds within the old size (`within_size`) is charged without a check of the quota.
         within_size = inode.allocated_after(size, 0) + inode.xattr_bytes - before
         partition.charge_quota(inode, within_size, checked=False)
         before += within_size
@@ -300,6 +303,7 @@ def _is_within_chunk(file_slice: Slice) -> bool:
 
 def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None:
     """Append slices, and remove recent slices that they overwrite completely."""
+    # A slice that starts at or beyond the end of the file overwrites no data, so appending needs no scan.
     for chunk in sorted({file_slice.offset // CHUNK_SIZE for file_slice in slices if file_slice.offset < inode.size}):
         prefix = keys.key(keys.SLICE, inode.ino, chunk)
         # A mount with a write lease runs this code too, and must remove the same slices as the metaserver. A slice
@@ -374,7 +378,7 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     if file_slice.objects is not None:
         # The retention period of garbage counts from this time. No reader needs the data of a deleted quota directory,
         # but a dump (a saved copy of the file system's metadata) may still refer to it. `held_since` is MAX_INT64
-        # unless objects are being kept for a dump.
+        # unless objects are being kept for a dump. The `max` keeps a clock of 0 from meaning DUE_IMMEDIATELY.
         time = (
             DUE_IMMEDIATELY
             if partition.is_in_deleted_quota_dir(inode) and space.held_since(partition) == MAX_INT64
@@ -387,6 +391,9 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
 
 def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: int = MAX_INT64) -> int:
     """Zero a file's bytes from `start` to `end`, chunk by chunk from the back, as far as one command may go.
+
+    A truncation passes the file's present `size`, and makes the result the new one. The limit keeps an unfinished step
+    from enlarging the file to a chunk boundary.
 
     Returns:
         The offset from which the range is now zero, but at most `size`. It equals `start` when the work is done.
