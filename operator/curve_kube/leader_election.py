@@ -2,6 +2,10 @@
 
 Clocks of different processes are never compared. A candidate measures on its own monotonic clock how long the Lease has
 been unchanged, and the leader stops acting before any candidate can consider the Lease expired.
+
+Every write carries the resourceVersion that was read, so only one of several concurrent writers succeeds. Counted from
+the start of its last successful renewal, the leader begins no new work after RENEW_DEADLINE, and abandons all work by
+ABORT_DEADLINE. A candidate takes over no earlier than after LEASE_DURATION.
 """
 
 from __future__ import annotations
@@ -157,6 +161,8 @@ class LeaderElector:
             if self.is_leader():
                 raise
             log.warning("failed to renew the leader Lease", error=str(error))
+        # A lost race is tolerated while time remains, but another holder ends the leadership at once. An empty holder
+        # is not one: nobody had been seen yet when this process created the Lease, or it had been released.
         if not self.is_leader() or self._observed.holder not in ("", self._identity):
             raise StopRepeating
 

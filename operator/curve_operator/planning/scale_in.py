@@ -207,6 +207,7 @@ class _ScaleInPlanner:
         if view is None:
             self._plan.removal_messages[item.name] = self._unknown_id_message()
             return False
+        # The blockers only keep a drain from starting.
         hold = "" if view.draining else self._drain_blocker(item, view)
         if hold:
             self._plan.removal_messages[item.name] = f"kept running: {hold}"
@@ -219,12 +220,15 @@ class _ScaleInPlanner:
             return True
         self._empty(item.name, view, f"{item.location} was removed from spec")
         text = f"daemon ID {view.id} is draining, {view.copysets} copysets are left"
+        # A drain that has begun is not cancelled by a later shortage, which is only reported.
         stuck = bool(view.copysets and self._shortages[item.pool])
         if stuck:
             text += f", but {self._shortages[item.pool]}"
         elif view.draining and not view.copysets:
             text += f" (if this persists: curve chunkserver retire {shell_word(view.id)})"
         self._plan.removal_messages[item.name] = text
+        # Waiting marks the cluster as still progressing. A local disk's drain is left out while it is stuck, because
+        # that can last for weeks if the disk is lost.
         if not item.is_local:
             self._plan.wait_for(f"{item.location} to be drained")
         elif not stuck:
@@ -255,6 +259,7 @@ class _ScaleInPlanner:
         """Return why the daemon's drain must not start, or "" if it may."""
         # A disk that is offline and empty contributes nothing, so only the grace period applies to it.
         if view.online or view.copysets:
+            # A shortage blocks every drain; see below. For a local disk it is reported before the other reasons.
             if item.is_local and self._shortages[item.pool]:
                 return self._shortages[item.pool]
             if view.online and view.missed_heartbeats:
@@ -270,7 +275,8 @@ class _ScaleInPlanner:
                     f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
                     f"restore the old name, or hand the disk over: kubectl delete sts,cm {shell_word(item.name)}"
                 )
-            # A misspelled node name looks like the removal of one node and the addition of one that does not exist.
+            # A misspelled node name looks like the removal of one node and the addition of one that does not exist. A
+            # missing node that still has a daemon did exist once, so its name is no such mistake.
             used = {each.node for each in _all(self._disks)}
             if missing := [node for node in self._disks.missing_nodes if node not in used]:
                 return f"spec names the node {missing[0]}, which does not exist: correct that first"

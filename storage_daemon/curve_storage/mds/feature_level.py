@@ -62,6 +62,7 @@ class FeatureLevelManager:
     """Tracks which daemons support the next feature level, and raises the level when it is due.
 
     `members` returns the level that each running MDS advertises, by name. It is empty until the MDSs are known.
+    Each leadership term has its own instance, so `_checked_at` is None at the first check of a term.
     """
 
     def __init__(self, context: MdsContext, members: Callable[[], Mapping[str, int]]) -> None:
@@ -137,6 +138,8 @@ class FeatureLevelManager:
         if self._elapsed >= context.config.feature_level_delay and not self.is_disabled:
             await self._raise(pending.next)
         elif is_first_check or self._is_checkpoint_due(pending.next):
+            # The first check saves the time under this term's ID, so that the next leader accepts it even if this term
+            # ends before a checkpoint is due.
             await self._store(pending.next, self._elapsed)
 
     def _is_checkpoint_due(self, level: int) -> bool:
@@ -159,6 +162,7 @@ class FeatureLevelManager:
         return tables.counters.get(_SECONDS.format(level), 0)
 
     async def _store(self, level: int, seconds: float) -> None:
+        """Save the elapsed time and this term's ID. `reserved` is just the name of a counter record's value."""
         cluster = self._context.tables.cluster
         term = cluster.terms[-1][0] if cluster is not None and cluster.terms else 0
         await self._context.state.commit(

@@ -56,8 +56,8 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
     plan.conditions.append(rejection or ConditionUpdate("Accepted", True, "Valid"))
     cluster_deleting = observed.cluster_resource is not None and observed.cluster_resource.is_deleting
     if rejection is not None:
-        # A resource that has created nothing yet must not begin to do so in a cluster that is being deleted.
         holds_lost_data = rejection.reason == "Lost" and observed.has_orphaned_data and observed.volume
+        # A resource that has created nothing yet must not begin to do so in a cluster that is being deleted.
         if holds_lost_data and not desired.paused and (started or not cluster_deleting):
             # Keep the object store running. Adopting the file system reads from it, and deleting the resource removes
             # it.
@@ -88,6 +88,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
     # creation: an existing file system continues with the credentials that the MDS already has.
     if observed.options is None:
         _add_condition(plan, ConditionUpdate("CredentialsRead", False, "BadSecret", observed.options_error))
+    # A problem of the store is always reported, but StoreReady becomes True only once the file system exists.
     if store_problem is not None or created:
         _add_condition(
             plan, store_problem or store_condition or ConditionUpdate("StoreReady", True, "Reachable", desired.store)
@@ -138,7 +139,9 @@ def _partition_count(desired: FilesystemSettings, observed: ObservedFilesystem) 
 def _meta_copysets(observed: ObservedFilesystem) -> int:
     """Return the number of copysets that the metaservers' pool has grown to.
 
-    A partition stays in its copyset, so one that is added before the pool has grown would always share a leader.
+    The pool gets more copysets as metaservers are added, and each copyset has one leader. A partition never leaves its
+    copyset, so if there were more partitions than copysets, some would share a leader for ever. _DEFAULT_COPYSETS
+    applies while the status does not list the pool yet.
     """
     counts = [pool.copysets for pool in observed.cluster_status.pools if pool.name == names.META_POOL]
     return max([_DEFAULT_COPYSETS, *counts])
@@ -231,7 +234,8 @@ def _plan_existing(
         )
         plan.conditions.append(ConditionUpdate("GarbageCollected", False, "DeletionRefused", text))
     volume = observed.volume
-    # This label later tells a volume with lost data from one that has never been used.
+    # `store_of` and `data` are labels of the volume: the name of the file system for which it was made, and the ID of
+    # the one that uses it. The latter tells a volume with lost data from one that has never been used.
     if volume is not None and volume.store_of == desired.name and volume.data != str(record.id):
         plan.calls.append(
             LabelVolume(

@@ -2,7 +2,8 @@
 
 An installation has three durable steps. The write-ahead log (WAL) records the pending snapshot, the state machine
 replaces its state, and the WAL records that the group's entries are discarded. The Raft core then continues from the
-snapshot. A crash at any point leaves either the old replica or the new one.
+snapshot. A crash at any point leaves either the old replica or the new one: a restart that finds a pending snapshot
+performs the third step if the state machine has reached it, and otherwise keeps the old log.
 
 A transfer consists of SNAPSHOT_BEGIN, numbered pieces and SNAPSHOT_COMMIT. The sender may repeat any of these after a
 broken connection. A group receives one transfer at a time. Until the commit, the pieces are only staged in the state
@@ -52,7 +53,7 @@ class _Incoming:
     touched: float = 0.0
     committing: bool = False
     removed: bool = False
-    """Whether the replica was removed while the snapshot was being committed."""
+    """Whether the replica was removed during the commit, which then must not be remembered as installed."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -207,9 +208,10 @@ class SnapshotReceiver:
         engine = host.engine
         group = incoming.group
         begin = incoming.begin
-        # Wait while the WAL is full. Otherwise the record that begins the installation would queue behind all other
-        # writes, and the group could not be checkpointed during that time, although it may be the one that keeps the
-        # WAL full.
+        # A checkpoint, which makes the state machine's state durable so that the WAL can discard entries, never runs
+        # together with an installation. So wait for a running one, and also while the WAL is full (`stalled`). The
+        # record that begins the installation would otherwise wait for space while it keeps this group from making the
+        # checkpoint that may be needed to free some.
         while group.checkpointing or engine.log.stalled:
             await asyncio.sleep(0.01)
         loop = asyncio.get_running_loop()

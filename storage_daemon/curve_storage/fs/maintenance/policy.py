@@ -119,6 +119,7 @@ def choose(
     if conditions.idle or conditions.short_of_space:
         wasteful = 100 * hidden > TOLERATED_HIDDEN_PERCENT * visible
     else:
+        # A hole shows that the file was truncated, and then even a small amount is freed.
         wasteful = hidden > visible and (hidden > _MIN_HIDDEN_BYTES or any(each.is_hole for _, each in slices))
 
     plan = None
@@ -140,7 +141,11 @@ def choose(
 def _choose_among_unshared(
     slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: int, shared: Container[int]
 ) -> Plan | None:
-    """Return a compaction for the first run of slices that needs one, and has neither shared slices nor holes."""
+    """Return a compaction for the first run of slices that needs one, and has neither shared slices nor holes.
+
+    Each run is judged as if it were a whole chunk. Its slices are consecutive, so it is a valid window. Holes stay,
+    because a run need not start at the chunk's oldest slice.
+    """
 
     def must_stay(numbered: NumberedSlice) -> bool:
         seq, each = numbered
@@ -175,7 +180,10 @@ def _overlay(slices: Sequence[NumberedSlice]) -> ExtentMap[NumberedSlice]:
 
 
 def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: int) -> Sequence[NumberedSlice]:
-    """Return the longest window that ends at the newest slice and removes enough to justify rewriting it."""
+    """Return the longest window that ends at the newest slice and removes enough to justify rewriting it, if any.
+
+    The newest slices are typically small writes on top of large, already merged ones, which this leaves in place.
+    """
     # Try the whole chunk first. It is the only window here that may contain holes.
     if _is_worthwhile(len(slices) - len(_data_ranges(_overlay(slices))), hidden, visible):
         return slices
@@ -263,7 +271,10 @@ def _adjoining_groups(slices: Sequence[NumberedSlice]) -> list[list[NumberedSlic
 
 
 def _data_ranges(extents: ExtentMap[NumberedSlice]) -> list[tuple[int, int]]:
-    """Return the contiguous ranges of data, sorted by the newest slice in each."""
+    """Return the contiguous ranges of data, sorted by the newest slice in each.
+
+    The new slices are numbered in this order, so they keep their relative age in the chunk's history.
+    """
     ranges: list[_DataRange] = []
     for start, end, (seq, each) in extents.within(0, MAX_INT64):
         if each.is_hole:

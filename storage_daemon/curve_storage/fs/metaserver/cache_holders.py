@@ -6,7 +6,8 @@ run out. A dead or frozen mount therefore delays a change by at most HOLD_SECOND
 its node's threads keeps renewing its hold, for up to MAX_WAIT_SECONDS. Changes of other inodes do not wait for that.
 
 Nothing is replicated. A new leader assumes that the other mounts hold everything for its first HOLD_SECONDS. That
-covers the replies of its predecessor, because these are linearizable and a mount counts from before its request.
+covers the replies of its predecessor: they are linearizable, so their requests were sent before it lost its leadership,
+and a mount counts the time for which it may cache a reply from before it sent the request.
 
 HOLD_SECONDS is the time for which a kernel may cache a reply, plus a margin. The kernel caches an inode's *attributes*
 and the *names* that lead to it separately. Every change invalidates the attributes, but only some, such as a rename,
@@ -133,8 +134,9 @@ class _Holder:
     def is_affected(self, change: _Change, now: float) -> bool:
         """Return whether the mount's kernel may go on using cached data that a change has made stale.
 
-        That includes inodes with an unacknowledged invalidation from an earlier change. For example, the kernel does
-        not see a new directory until it has dropped the directory that had the same name before.
+        That includes inodes with an unacknowledged invalidation from an earlier change, which `add` has taken out of
+        the held sets although the kernel may still have them. For example, if a directory is removed and created again,
+        the second reply must also wait, because until then the kernel resolves the name to the old directory.
         """
         return now < self.until and (
             now < self.everything_until
@@ -203,6 +205,7 @@ class CacheHolders:
         change = _Change(outcome)
         now = self._now()
         session = header.session
+        # The result is an encoded reply unless the command has failed with a CurveError.
         if header.cached and isinstance(outcome.result, bytes):
             # First record what the sender itself may have cached. It has answered its kernel from its leases without
             # asking. A batch of its journal can take single inodes out of a lease, so it holds those that the batch has
@@ -213,6 +216,7 @@ class CacheHolders:
                 # Under this lease, its kernel may have cached the inodes again that were invalidated earlier.
                 sender.invalidated.clear()
             self.on_answered(header, command, decode_reply(cast("BaseCommand[Reply]", command), outcome.result))
+        # A mount that has ended uses its cache no more, so nobody needs to wait for it.
         if isinstance(command, EndSession) and session in self._holders:
             self._holders[session].until = 0.0
             for number in list(self._holders[session].invalidations):
@@ -235,6 +239,7 @@ class CacheHolders:
                 send_reply()
 
         for other, holder in self._holders.items():
+            # The sender's own kernel is kept up to date by its mount.
             if other == session:
                 continue
             awaited = [each for each in holder.invalidations.values() if each.sender == session] if may_be_retry else []
@@ -263,6 +268,7 @@ class CacheHolders:
         holder = self._holders.get(session)
         if holder is not None and received:
             self._acknowledge(holder, query)
+        # A mount has only one poll here, so an earlier one that is still open is answered first.
         self._answer_poll(session)
         timeout = _UNFINISHED_POLL_TIMEOUT if query.unfinished else POLL_TIMEOUT
         timer = asyncio.get_running_loop().call_later(timeout, self._answer_poll, session)

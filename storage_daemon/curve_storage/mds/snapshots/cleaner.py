@@ -6,7 +6,8 @@ snapshot is one that users do not see, and that exists only for the volumes that
 
 `pending_clone` marks a clone or rollback that has been committed, but not yet carried out in the copysets. A rollback
 gives the volume new segments. The replaced ones are *held*: they are kept for the snapshots that include them. To
-*retire* a segment is to make its copysets discard the data that no snapshot includes.
+*retire* a segment is to make its copysets discard the data that no snapshot includes. A retired segment whose last
+snapshot is gone is *freed*. It keeps a record, because its chunks stay allocated until the volume is removed.
 
 `tables.changed_layered` is the work list. The tables add a volume that has had snapshots or is a clone whenever its
 records change, and the cleaner removes it when nothing is left to do.
@@ -88,10 +89,12 @@ class SnapshotCleaner:
         """Do the work of one volume. If some is left or an error occurs, the next run examines the volume again."""
         tables = self._tables
         is_done = False
+        # The volume leaves the work list before the work, so that a change during the work puts it back.
         tables.changed_layered.discard(volume)
         try:
             if volume in tables.entries and not tables.is_removable(tables.entries[volume]):
                 await self._clean(volume)
+            # Hidden snapshots and held segments are not unfinished work. Only a change of the records can release them.
             is_done = not self._is_unfinished(tables.entries.get(volume))
         except NotLeader:
             raise
@@ -143,6 +146,7 @@ class SnapshotCleaner:
         context = self._context
         tables = self._tables
         entry = tables.entries.get(volume)
+        # A rollback that is still pending has not yet replaced all segments, so wait until it is complete.
         if entry is None or entry.pending_clone or volume not in tables.held:
             return
         new = [each for each in tables.held[volume].values() if not each.retired]
@@ -159,6 +163,7 @@ class SnapshotCleaner:
             if entry.sent_cut_version == entry.cut_version:
                 # Each segment takes two changes: its held record is deleted, and a record of a freed segment is added.
                 async for batch in batches(list(tables.held[volume].values()), MAX_CHANGES // 2):
+                    # These are the snapshots' numbers. Hidden ones count too, because clones share their data.
                     snapshots = tables.snapshots.get(volume, ())
                     unused = [held for held in batch if held.retired and not any(map(held.belongs_to, snapshots))]
                     await context.state.commit(*(held.segment.as_freed() for held in unused), delete=unused)

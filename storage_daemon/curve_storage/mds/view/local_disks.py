@@ -42,6 +42,7 @@ def may_be_mount_point(tables: Tables, monitor: ClusterMonitor, disk: int, now: 
         other = monitor.servers.get(member)
         if own is None or other is None or monitor.online(member, now) is not OnlineState.ONLINE:
             return True
+        # Each disk has been online from `online_since` to `last_seen`. These two periods do not overlap.
         if min(own.last_seen, other.last_seen) < max(own.online_since, other.online_since):
             return True
     return False
@@ -62,7 +63,12 @@ def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now:
 
 
 def _find_voters(monitor: ClusterMonitor, record: CopysetRecord) -> tuple[int, ...]:
-    """Return the recorded members, and the target of a move that has gone too far to continue without it."""
+    """Return the recorded members, and the target of a move that has gone too far to continue without it.
+
+    While the only replica moves to another disk, the record names just the source. Once the source reports the target
+    as a voter (joint consensus), every write needs both, so losing the target stops the copyset too. `epoch` is the
+    version of the membership, and a report that is older than the record is ignored.
+    """
     voters = set(record.members)
     for state in filter(None, map(monitor.servers.get, record.members)):
         replica = state.replicas.get((record.pool, record.id))

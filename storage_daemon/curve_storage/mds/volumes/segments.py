@@ -4,8 +4,8 @@ A segment's *index* is its position in the volume, in GiB. A restore of the meta
 continued without some that did not answer. Those may hold segments that the records lack, so "not allocated", which a
 client reads as zeros, cannot be answered until an administrator has resolved that.
 
-A volume's *epoch* increases with each new writer. To *fence* is to tell copysets the epoch, after which they reject the
-writes of earlier ones.
+A volume's *epoch* increases when it passes to another node. To *fence* is to tell copysets the epoch, after which they
+reject the writes of earlier ones.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ MAX_SAMPLED_COPYSETS = 256
 class Segments:
     """Looks up and allocates segments, the 1 GiB units in which volumes are provisioned.
 
-    A segment stays allocated when its data is discarded. A snapshot may include it, and a restore of the metadata
-    relies on each index having one segment between two rollbacks.
+    A segment stays allocated when its data is discarded, because a snapshot may include it. Also, only a rollback to a
+    snapshot may give an index another segment. A restore of the metadata relies on that to tell which of the segments
+    that it finds in the copysets belongs to the volume.
 
     The `node` parameter of the methods is the node named in the caller's certificate; see `check_node`.
     """
@@ -117,6 +118,7 @@ class Segments:
         # having the epoch.
         entry = await self._attachments.fence(entry, timeout)
         pool, copysets = self.choose(entry)
+        # This keeps the pool from being deleted until the segment is stored.
         with self._pools.allocating_in(pool.id):
             # The copysets learn the volume's epoch, key, snapshots and chunks before the segment is stored, because a
             # client can write to it from then on.
@@ -132,6 +134,7 @@ class Segments:
                 volume=volume,
                 index=index,
                 pool=pool.id,
+                # Chunk IDs contain the index and a new serial number, so a failed attempt's IDs are never used again.
                 first_chunk=chunk_ids.first_chunk(await chunk_ids.reserve(self._context), index),
                 copysets=pack_ids([copyset for _, copyset in copysets]),
                 # Snapshots with a lower number do not include the segment.
@@ -257,6 +260,7 @@ class Segments:
         return state.beat.disk if state is not None else DiskState.NORMAL
 
     def _room(self, chunkserver: int) -> Room:
+        """Return a disk's bytes that are neither used nor allocated, its unused bytes, and its number of copysets."""
         tables = self._context.tables
         total, used = self._context.disk_usage(chunkserver)
         unallocated = total - max(used, tables.allocated_on(chunkserver))

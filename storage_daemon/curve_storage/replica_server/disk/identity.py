@@ -3,6 +3,9 @@
 It is stored in the file `identity` in the data directory, and in a copy beside it. The first start writes the file with
 ID 0 before registering. After a crash during registration, the server therefore presents the same UUID, and the MDS
 returns the same ID.
+
+The MDS issues the *secret* together with the ID, and the server presents it from then on to prove that it has this
+disk. Metaservers use the same file, so `chunkserver_id` can be the ID of either kind of server.
 """
 
 from __future__ import annotations

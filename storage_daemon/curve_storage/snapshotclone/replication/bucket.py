@@ -7,6 +7,9 @@ A *state* lists a site's recovery points, and may *offer* one whose changed bloc
 objects start with the offer's ID. A *deposed* instance is one of this service that has lost its leadership. The store
 cannot fence it, so its writes may still arrive. The *sealer* encrypts and authenticates objects. Its key is
 used only once the MDS has *accepted* it as the active one, because any other may have leaked or may be discarded.
+
+A *recovery point* is a snapshot of all volumes of the replication at one instant. A *promotion* makes the standby site
+the primary one, and is *forced* if it does not wait for the other site.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ _USUAL_STATE_BYTES: Final = 128 * KiB
 _DELETE_BATCH: Final = 500
 _CLUSTER_ID: Final = re.compile(r"[0-9A-Za-z-]{1,64}")
 _CHANGES: Final = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16}){2}")
+"""The name of an object with changed blocks (`format.changes_name`). Other files in its directory are never deleted."""
 
 
 class SharedStore:

@@ -15,6 +15,8 @@ while it is open, which `slices.charge_unlinked` records in `open_unlinked`.
 A *lease* is a mount's temporary, exclusive right to change certain inodes. The mount then runs these functions on its
 own copy of them and records the requests in a *journal*, which the metaserver replays later with the same functions.
 Reading an inode that another mount has leased aborts the request with a conflict.
+
+A `Partition` buffers the changes of one request, and `fail` discards them all, so a check may come after a change.
 """
 
 from __future__ import annotations
@@ -145,6 +147,7 @@ def add_link(partition: Partition, inode: Inode, parent: Inode, name: bytes, tim
         inode.open_unlinked = False
     else:
         partition.charge_quota(inode, 0, 1)
+    # A directory regains the links for both its name and its own ".".
     inode.links += 2 if inode.is_directory else 1
     _add_entry(partition, parent, name, inode, time)
 
@@ -155,6 +158,7 @@ def remove(partition: Partition, request: Remove) -> UnlinkReply:
     inode = _get_local_inode(partition, entry)
     _check_removal(inode, request.directory)
     _check_not_quota_dir(inode)
+    # The trash entry comes first, because it records the parent's mtime from before the removal.
     _keep_in_trash(partition, parent, request.name, inode, request.time)
     _remove_entry(partition, parent, request.name, entry, request.time)
     return _unlink(partition, inode)
@@ -182,7 +186,8 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         fail(errno.EXDEV)
     _check_no_cycle(partition, inode, target)
     if existing is not None and existing.ino == source.ino and not request.exchange:
-        # The target is the source's own parent. Check it before the entry is removed, so that it is not empty.
+        # As in `mv -T a/b a`, the entry to replace is the directory that contains the moved one. That must fail, but
+        # the usual check below would find the directory empty, because the moved entry has been removed by then.
         _check_removal(source, inode.is_directory)
     _remove_entry(partition, source, request.name, entry, time)
     if existing is None:
