@@ -53,7 +53,8 @@ class Migrator:
         self._request = request
         self._drivers = drivers
         self._selector = selectors.match_labels({MIGRATION_KEY: request.key})
-        # True until this command has seen a record. Only then may it start a migration or repeat a failed copy.
+        # True until this command has seen a record. Only while it is true may it start a migration or repeat a failed
+        # copy, so that it neither loops nor restarts what another command has cancelled.
         self._is_new_command = True
         self._last_report = ""
 
@@ -146,7 +147,8 @@ class Migrator:
             # The binding pod is an idle one that makes a class with WaitForFirstConsumer provision the new volume.
             pod = temporary_pods.get(migration.pod) or temporary_pods.get(migration.binding_pod)
             return self._add_report(observed, pod) if pod and not migration.destination else observed
-        # No migration is recorded, so read what `checks` needs to decide whether one may begin.
+        # No migration is recorded, so read what `checks` needs to decide whether one may begin. That includes unclaimed
+        # volumes, because Kubernetes would bind one of those instead of provisioning a new one.
         unclaimed = {each.name: each for each in self._user.list(PersistentVolume) if each.spec.claim_ref is None}
         observed = replace(observed, volumes=unclaimed | volumes)
         replications = self._user.call(lambda kube: kube.list_all(CurveReplication, strict=True, missing_ok=True))
@@ -184,7 +186,8 @@ class Migrator:
             # The scheduler also warns while a new volume is simply being provisioned.
             events = [each for each in events if "unbound immediate PersistentVolumeClaims" not in each.message]
             latest = {each.involved_object.uid: each.message for each in events}
-            # A PVC's warning usually explains that of the pod.
+            # `pending` has the temporary PVCs and the pod. The pod sorts last, because a PVC's warning usually explains
+            # that of the pod.
             order = sorted(pending & latest.keys(), key=lambda uid: uid == pod.uid)
             return replace(observed, pod_warning=latest[order[0]] if order else "")
         try:
@@ -194,7 +197,10 @@ class Migrator:
         return replace(observed, pod_report=line.strip())
 
     def _check_admission(self, step: Step) -> None:
-        """Raise CurveError if Pod Security, a LimitRange or a webhook would refuse an object of a later step."""
+        """Raise CurveError if Pod Security, a LimitRange or a webhook would refuse an object of a later step.
+
+        `step.planned` lists those objects. A dry run of each reveals a refusal before anything has been changed.
+        """
         for item in step.planned:
             # The final PVC is the one that will replace the original under the same name.
             is_final = item["metadata"]["name"] == self._request.name

@@ -26,6 +26,7 @@ from curve_storage.model.pool_names import DEFAULT_POOL
 
 NAME = "metaserver"
 WIPE_OPTION = "--directory"
+"""The option with which the job that erases a node's disks is given a metaserver's directory."""
 REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
 FALLBACK_DATA_DIR = f"{DEFAULT_DATA_DIR}-meta"
 """The default parent directory of metaserver data if `spec.dataDir` overlaps a chunkserver's directory.
@@ -91,7 +92,8 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         reader.problems.append(
             f"metaservers in {directory} would overlap the disk {path}: set another metaserver.directory"
         )
-    # Metaservers on storage nodes need the placement that admits the chunkservers to those nodes.
+    # `fallback` supplies the placement if `spec.metaserver` has none. Without nodes of their own, metaservers
+    # follow `spec.storage`, whose placement (tolerations and affinity) admits the chunkservers to the storage nodes.
     fallback = spec.storage if spec.storage and spec.storage.placement and not nodes else reader.common
     worker = given.worker or Worker()
     return MetaserverSettings(
@@ -148,7 +150,8 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def pool_of(desired: MetaserverSettings) -> CreatePool:
-    # With 0 copysets, their number grows with the metaservers. The last 0 sets no minimum scatter width.
+    # With 0 copysets, their number grows with the metaservers. The last 0 sets no minimum scatter width, which is the
+    # number of other servers with which each one shares copysets.
     return CreatePool(META_POOL, desired.replicas, desired.zones, desired.copysets, 0, meta=True)
 
 

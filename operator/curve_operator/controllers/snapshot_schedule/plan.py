@@ -133,8 +133,8 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     # future means that the clock has jumped back, and must not hold up the schedule.
     if timestamp(due) > previous or ages.is_future(previous):
         run, create = _start_run(resource, observed, busy, due)
-    # A user requests a run by changing an annotation. It must cover every PVC, so it waits for the uploads of the
-    # previous one. Its key includes the previous run, so that a reused value yields new names.
+    # A user requests a run by changing an annotation. It must cover every PVC, so it waits until none is busy. The
+    # digests in its names depend on the annotation and the previous run, so that a reused value yields new names.
     elif request and request != status.started_request and not busy:
         run, create = _start_run(resource, observed, busy, now, f"{request}/{run}")
         changes.update(started_request=request)
@@ -159,6 +159,7 @@ def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
     """Return whether the time since the last round is unknown. A long outage or suspension looks the same as a jump."""
     if any(time and Ages(now).is_future(time) for time in (status.last_schedule_time, status.ages_restart_time)):
         return True
+    # There is no next run in the status of a new schedule, or of one that has just been resumed.
     if status.next_schedule_time is None:
         return status.phase == "Suspended"
     return status.next_schedule_time < timestamp(now - _MAX_RUN_DELAY)
@@ -169,7 +170,8 @@ def _start_run(
 ) -> tuple[str, list[Manifest]]:
     """Return the time of a run and the VolumeSnapshots that it still lacks. `request` identifies a requested run."""
     key = request or timestamp(time)
-    # A VolumeSnapshot that was made in advance under the name of a run must not pass for its result.
+    # The names of a scheduled run are predictable. A VolumeSnapshot that was made in advance under one of them has
+    # older data, and must not pass for its result. A requested run has no fixed time to compare with.
     earliest = "" if request else timestamp(time - retention.CLOCK_TOLERANCE)
     # The hash also tells the schedule a-b with the PVC c from the schedule a with the PVC b-c.
     digests = {claim: _digest(schedule.name, claim.volume, key) for claim in observed.claims}
@@ -236,6 +238,8 @@ def _find_problems(
     """Yield the reasons for the phase Failing, given the newest VolumeSnapshot of each selected PVC."""
     instants: dict[str, set[str]] = defaultdict(set)
     for each in newest:
+        # One that is in progress is a problem only if it belongs to an earlier run, so that its PVC has missed this
+        # one.
         if each.error or (not each.ready and each.run != run):
             cause = each.error or "its PVC is skipped until it has finished"
             yield f"VolumeSnapshot {each.name} is not ready: {cause}"
@@ -266,6 +270,7 @@ def _plan_expiry(
     keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
     # When a PVC is gone, its newest snapshot is marked with the time. `keepDeletedDays` later, all of them expire.
     for volume, history in histories.items():
+        # The surplus is what exceeds the number of snapshots to keep.
         surplus = retention.find_surplus(history, keep.get(volume, spec.keep))
         deleted = max(each.volume_deleted for each in history)
         # The PVC exists, so any mark is outdated.

@@ -8,8 +8,9 @@ A *checkpoint* syncs a group's state to its own files, after which the group nor
 entries. It still needs those after the index `releasable()`, and `needed_bytes()` is their size. A group's `raft` is
 None if its replica is damaged, and `installing` is set while a snapshot replaces the replica.
 
-A *blocker* is a group that needs one of the oldest segments. The entries that are kept for the receiver of a snapshot
-are *pinned*. The checkpointer calls `Relocator.run`, which takes the first of these steps that applies to each blocker:
+Segments are freed oldest first. A *blocker* is a group that needs one in the older half of those in use. The entries
+that are kept for the receiver of a snapshot are *pinned*. The checkpointer calls `Relocator.run`, which takes the first
+of these steps that applies to each blocker:
 
 1. If it needs few entries, *relocate* them: rewrite them all in one WAL batch, which must fit into one segment.
 2. If the WAL is nearly full and at least twice the copied size is freed, *copy* them over many batches and segments.
@@ -127,6 +128,7 @@ class Relocator:
         for group in blockers:
             try:
                 needed = group.log.needed_bytes()
+                # Outside an emergency `budget` is 0, so no group is relocated in one batch unless the total is small.
                 small = needed <= (max_batch_bytes if total_is_small else budget)
                 if small and await self._relocate_with_retries(group):
                     budget -= needed
@@ -175,6 +177,8 @@ class Relocator:
             DiskFailed, NoSpace: No segment can be created for the copies.
         """
         wal = self._host.engine.log
+        # This resumes an earlier copy that ran out of space. `copying.next` is the next index to copy, and the WAL sets
+        # `cancelled` if the copy becomes obsolete. None means that the group is gone or being relocated.
         copying = wal.begin_copying(group.log)
         if copying is None:
             return
@@ -224,7 +228,8 @@ class Relocator:
     async def _ensure_free_segment(self) -> None:
         """Obtain a free WAL segment for relocated entries, beyond the WAL's size limit if necessary.
 
-        In that case other appends are suspended, because they would use up the segment.
+        In that case other appends are suspended, because they would use up the segment. This may also return without a
+        free segment, so a caller that still lacks space calls it again.
         """
         pool = self._host.engine.log.pool
         if pool.free:
@@ -284,4 +289,6 @@ class Relocator:
         first += len(entries)
         if first <= group.log.last_index:
             entries += group.log.read(first, group.log.last_index, _UNLIMITED_BYTES)
+        # A new leader may have replaced the entries that were read in the background. `relocate` compares their terms
+        # with the log, and then returns False, as it does without space.
         return bool(entries) and host.engine.log.relocate(group.log, entries)

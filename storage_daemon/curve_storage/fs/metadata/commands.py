@@ -115,7 +115,10 @@ from curve_storage.fs.protocol.requests.traits import Changes
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, PurgeTrash, RestoreTrash, SetTrashRetention
 
 _CONTINUATION_ERRNOS = (errno.EINPROGRESS, errno.ERANGE)
-"""Errors after which the client continues with another command under the same request ID, so they are not cached."""
+"""Errors after which the client continues with another command under the same request ID, so they are not cached.
+
+EINPROGRESS means that a large truncation or allocation is partly done, and ERANGE that an append must be split anew.
+"""
 
 
 class CommandOutcome(NamedTuple):
@@ -125,9 +128,11 @@ class CommandOutcome(NamedTuple):
         result: The encoded reply, or the error that the client gets instead.
         changes: The new value of each changed key, or None if the key is deleted.
         ranges: Key ranges to delete before the changes are applied.
-        stale_names, ended_leases: See `Partition`.
+        stale_names: The inodes whose names other mounts must stop caching.
+        ended_leases: The quota directories in which the command has ended a lease.
         is_duplicate: Whether the result is the cached reply to an earlier attempt.
-        is_leased: Whether the command is a batch of a live write lease, whose inodes no other mount has cached.
+        is_leased: Whether the command is a batch of a live write lease. No other mount has cached its inodes, so the
+            reply need not wait for any cache to be invalidated.
     """
 
     result: bytes | CurveError
@@ -178,7 +183,11 @@ def _format(partition: Partition, wall: int, command: FormatPartition) -> None:
 
 
 def _live_write_leases(partition: Partition) -> set[int]:
-    """Return the IDs of the write leases whose inodes no reader can have cached. Call this before the command runs."""
+    """Return the IDs of the write leases whose inodes no reader can have cached, so that no read lease protects them.
+
+    Call this before the command runs, because it may end a lease. A reinstated lease does not count, because readers
+    may have cached its inodes while it had expired.
+    """
     return {lease_id for lease_id, lease in partition.state.leases.items() if not lease.reinstated}
 
 
@@ -202,8 +211,10 @@ def _run_for_session(
     """Run a session's command exactly once. If it fails, its changes are discarded, but its arrival is recorded."""
     write_leases = _live_write_leases(partition)
     session = sessions.load(partition, header.session)
+    # Refuse the command of an ended session or a replaced data process, and a late duplicate of an answered one.
     if (refusal := session.rejection(header)) is not None:
         return CommandOutcome(refusal, {})
+    # This marks the mount as overdue if its previous command was too long ago (see below).
     was_silent = session.check_silence(partition.state, command)
     # If the command is a retry, this is its cached reply.
     result = session.on_command(header, partition.state.clock)
@@ -224,7 +235,8 @@ def _run_for_session(
             reply = error_reply(command, error)
             partition = _roll_back(stored, partition, wall, reply)
             session = unchanged_session
-            # Only the journal of an expired lease can conflict with a read lease.
+            # Only the journal of an expired lease can conflict with a read lease. Reinstate that lease, so that no
+            # other mount touches its inodes, and gets the journal rejected, while it waits.
             if isinstance(command, ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)
@@ -249,7 +261,10 @@ def _run_for_session(
 
 
 def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) -> Partition:
-    """Return the partition without the changes of a failed command. It records a conflict with a read lease."""
+    """Return the partition without the changes of a failed command.
+
+    A conflict with a read lease is recorded in it. That stops the lease from being renewed, so that a retry succeeds.
+    """
     partition = Partition(stored, failed.filesystem, failed.number)
     partition.tick(wall)
     if reply.leased is not None and reply.leased.shared:
@@ -398,6 +413,7 @@ def _execute_mount_command(
     # outstanding. Otherwise it could touch one of their inodes, and the journal would be rejected. `InvalidateInodes`
     # is exempt, because it is sent between the rejection of a journal and its release.
     if not isinstance(command, InvalidateInodes):
+        # The values only name the holder in the conflict that is raised.
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
     # A snapshot of several partitions briefly freezes them all, so that it sees them at the same instant.
     if partition.state.captures and command.traits.changes is not Changes.NOTHING:

@@ -18,7 +18,8 @@ The kernel cannot be asked what it has cached, so `KernelCache` keeps its own re
 
 A change by another mount thus proceeds as follows. The metadata client calls `watch` for each request whose reply the
 kernel may cache, which keeps a long poll open at the leader. `_poll_once` receives the changed inodes and starts
-`invalidate`. The next poll acknowledges them, except those that it lists as still unfinished.
+`invalidate`. The next poll acknowledges them, except those that it lists as still unfinished. A partition is addressed
+by an inode number, `partition_ino`, whose bits above INO_BITS are its number.
 
 The kernel also caches an inode's access control list (ACL), which is an extended attribute. That cache has no timeout
 of its own, so an inode that may have an ACL needs special care in `cache_attributes`.
@@ -63,7 +64,10 @@ NameKey = tuple[int, bytes]
 
 
 class _CachedName:
-    """A name that the kernel may use until the monotonic time `until`."""
+    """A name that the kernel may use until the monotonic time `until`.
+
+    An invalidation concerns it only if `sent_at` is no later than its own start. A newer name shows the change already.
+    """
 
     def __init__(self, ino: int, sent_at: float, until: float) -> None:
         self.ino = ino
@@ -75,7 +79,8 @@ class _SentInode:
     """The last attributes that the kernel has received for an inode. Times are monotonic.
 
     Attributes:
-        until: When the kernel stops using the attributes or the ACL.
+        until: When the kernel stops using the attributes or the ACL. _NEVER means that there is nothing to invalidate.
+        used_at: When the record was last touched. HOLD_SECONDS later, all that it describes has expired.
         no_xattrs_until: Until when the inode is known to have no extended attributes, unless `had_xattrs` is set.
         uncached_replies: The number of GETATTR replies that are still not to be cached.
     """
@@ -244,6 +249,7 @@ class KernelCache:
         timeout = self._timeout(reply, now)
         if timeout:
             self._add((parent, name), _CachedName(ino, now, reply.since + HOLD_SECONDS))
+            # Drop the expired records, which are at the front.
             while next(iter(self._names.values())).until < now:
                 self.forget(next(iter(self._names)))
         return timeout
@@ -304,6 +310,7 @@ class KernelCache:
             raise StopRepeating
         tasks = state.tasks
         late = self._late_inodes(partition_ino)
+        # Stop once all invalidations are acknowledged, and the kernel can no longer use any reply from this partition.
         if not (tasks or late or self._now() < self._watch_until[partition_ino]):
             raise StopRepeating
         try:
@@ -324,7 +331,8 @@ class KernelCache:
                 tasks[task] = unfinished
                 await asyncio.wait([task], timeout=_SLOW_INVALIDATION_SECONDS)
         except (Exception, asyncio.CancelledError):
-            # A failed invalidation must not be acknowledged. The leader then sends all unacknowledged ones again.
+            # A failed invalidation must not be acknowledged. Term 0 is no leader's, so the next poll acknowledges
+            # nothing, and the leader sends all unacknowledged ones again.
             state.term = 0
             state.number = 0
             if metadata.calls.fatal_error is not None:
@@ -339,8 +347,8 @@ class KernelCache:
     async def invalidate(self, attributes: list[int], names: list[int], unfinished: set[int]) -> None:
         """Wait until the kernel has stopped using the attributes of some inodes and the names of others.
 
-        `unfinished` starts with all of these inodes. Each is removed when it is done, so that a starved thread delays
-        only the changes of its own inodes.
+        `unfinished` starts with all of these inodes. Each is removed when it is done, and the polls acknowledge it. An
+        application thread that gets no CPU time to process its reply thus delays only the changes of its own inodes.
         """
         now = self._invalidated_at = self._now()
         # This process does not know what an earlier one has sent to the kernel, so wait until all of that has expired.
@@ -369,7 +377,8 @@ class KernelCache:
             raise
 
     async def _invalidate_names(self, time: float, inos: list[int]) -> None:
-        # A rename in this mount can move a name while the kernel waits for the lock of its directory.
+        # A rename in this mount can move a name while the kernel waits for the lock of its directory. The record then
+        # has a new key, under which the next round finds it.
         while stale := self._names_sent_until(time, inos):
             await self._expire(stale)
             for key, name in stale.items():

@@ -110,7 +110,8 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
 
     There are two checks. The backup must belong to this cluster, whose ID is taken from the configuration if it is set
     there, otherwise from etcd, or from the disks if etcd cannot be trusted. Unless `force` is set, the present metadata
-    must also be expendable: blank, in the middle of a restore, or known to be outdated (`state.refusal`).
+    must also be expendable: blank, in the middle of a restore, or known to be outdated, in which case the MDS refuses
+    to serve it (`state.refusal`).
 
     Args:
         context: The state of the current term.
@@ -159,10 +160,14 @@ async def load(
             async for batch in batches(pairs.items(), _PAIRS_PER_STEP):
                 missing.update(batch)
             missing.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
+            # A backup that was taken during an earlier restore has that one's marker, which must not replace this one.
             missing.pop(marker.key, None)
-            # The marker comes first, so that no MDS serves a mixture of the backup and the previous records.
+            # The marker comes first, so that no MDS serves a mixture of the backup and the previous records. The
+            # cluster record goes with it, so that etcd has the backup's cluster ID even if the loading is interrupted.
             first = {marker.key: encode(replace(marker, loading=True)), cluster.key: missing.pop(cluster.key)}
             await store.commit(first, ())
+            # `surplus` collects the keys that only etcd has. One with another value stays in `missing`, and is
+            # overwritten.
             surplus = []
             async for key, value in store.load(PREFIX):
                 if missing.get(key) == value:
@@ -175,6 +180,7 @@ async def load(
             while group := list(islice(parts, _CONCURRENT_COMMITS)):
                 await gather_all([store.commit(puts, ()) for puts in group])
             await missing.clear_in_steps()
+        # This clears `loading`, which completes the load.
         await store.commit({marker.key: encode(marker)}, ())
     finally:
         state.abandon(Unavailable("a metadata backup was loaded into etcd"))

@@ -7,7 +7,8 @@ Attaching a volume to another holder is safe because these steps happen in order
 3. `fenced_epoch` is committed to etcd.
 4. Only then does a client receive the new epoch.
 
-If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first.
+If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first. A release
+fences nobody, so that it works while chunkservers are down. That is safe, because no other writer exists yet.
 
 Two machines can have the same node name, for example a cloned VM, or a replaced node that is still running. A machine
 therefore sends its own ID when it opens a volume for writing. If the ID differs from that of the previous writer, the
@@ -139,7 +140,8 @@ class Attachments:
             force: Take the volume over if it is attached to another holder.
             timeout: Seconds to wait for fencing.
             by: The program that requests the attachment and will release it.
-            from_holder: Take the volume over from this holder, and from no other.
+            from_holder: Take the volume over from this holder, and from no other. A replication uses this to change the
+                holder of its own volumes, so it also works for a standby volume.
 
         Raises:
             InUse: The volume is shared, or it is attached to another holder and `force` is not set.
@@ -164,6 +166,7 @@ class Attachments:
                         where=where,
                         todo=f"Detach it first: curve volume detach {shell_word(where)}",
                     )
+                # This may be the retry of an attach whose fencing did not finish.
                 return await self.fence(entry, timeout)
             previous = entry.holder
             if from_holder is None:
@@ -176,11 +179,12 @@ class Attachments:
                     where=where,
                     todo="Retry",
                 )
+            # `hosts` and `attach_epoch` describe the changes of machine within one attachment, so they start afresh.
             entry = msgspec.structs.replace(
                 entry, holder=holder, attached_by=by, read_only_attach=read_only, hosts=(), attach_epoch=0
             )
-            # A previous writer, on this or another node, must not write alongside the new one, so start a new epoch.
-            # That is unnecessary if nobody opened the volume for writing in this epoch.
+            # Start a new epoch if anyone can write with the present one: a holder from which the volume is taken, or an
+            # earlier writer or holder, which has left a generation other than 0 (see `release`).
             if previous is not None or entry.generation:
                 entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
             await self._sessions.commit_epoch(entry)
@@ -326,6 +330,7 @@ class Attachments:
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_complete_volume(entry.id)
+            # Write access is checked below, in a way that also applies to an administrator.
             check_node(entry, node)
             where = self._context.tables.path(entry)
             self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
@@ -349,6 +354,7 @@ class Attachments:
             # Record that the node uses its shared attachment. If the node is lost, only a used one has to be fenced.
             if (opened := sharing.with_opened(entry, shared_node)) is not entry:
                 entry = await self._store(opened)
+            # A machine other than the current writer, or the first one of this attachment, wants to write.
             if write and host and entry.hosts[-1:] != (host,):
                 entry = await self._switch_host(entry, host)
             entry = await self.fence(entry, timeout)

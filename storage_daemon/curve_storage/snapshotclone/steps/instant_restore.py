@@ -11,6 +11,9 @@ A block is *unrestored* until it is first written, and a client that reads one a
 is a write that changes only unrestored blocks, so it never overwrites the application's data. A piece is *lost* if the
 backup has no intact copy of it. It stays unrestored, unless the user has requested a *partial* restore, which fills it
 with zeros.
+
+A *task* is the record of the restore in etcd, and a *run* is its execution by this instance of the service. The *index*
+of a backup lists its pages. `run.waiting` is the error that holds the run up, and any progress clears it.
 """
 
 from __future__ import annotations
@@ -101,7 +104,7 @@ async def create(run: TaskRun) -> None:
     try:
         request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
         reply = await run.context.mds.restores.Begin(request)
-    # Waiting would hide the error from the caller.
+    # A task would wait for space after PoolFull. Fail it instead, so that the caller sees the error.
     except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
     await run.save(volume_id=reply.volume.id, total_bytes=sum(page.size for page in reader.index.pages))
@@ -261,6 +264,7 @@ class Restorer:
         if numbers.start in self._expected:
             end = min(end + _READ_AHEAD_PIECES, _round_up(end, _PIECES_PER_CHUNK))
             self._start_download([each for each in range(numbers.stop, end) if each not in self._fetched_at])
+        # Only a read that reaches the end of what has been downloaded ahead needs another fetch.
         self._expected.append(end)
 
     def _start_download(self, numbers: list[int]) -> None:
@@ -291,7 +295,8 @@ class Restorer:
         run = self._run
         backoff = Backoff(0.2, 30.0)
         indexes = [index for index, bit in enumerate(reversed(f"{segments:b}")) if bit == "1"]
-        # Only a pass that finds nothing to copy proves that the restore is complete.
+        # A pass skips pieces that it believes to be restored, and only the copysets know for certain. So the restore is
+        # complete only when a pass finds nothing to copy.
         while True:
             try:
                 if not await self._copy_pass(indexes):
@@ -315,6 +320,7 @@ class Restorer:
         has_copied = False
         first_loss: Corruption | None = None
         for segment in segments:
+            # The masks show all earlier fetches, so `_plan` needs to know only of those that follow.
             self._fetched_at.clear()
             masks = await self._writer.list_unrestored(segment)
             if any(masks):
@@ -404,6 +410,7 @@ class Restorer:
                     self._opened = _OpenBackup(reader, {page.key: page for page in reader.index.pages})
                 except (NotFound, Corruption) as error:
                     where = f"{context.repository.where}/index/{task.source.id}"
+                    # The user has accepted the loss of the whole backup, so all that is still unrestored becomes zeros.
                     if task.without_index:
                         self._opened = _OpenBackup(Corruption(error.what, where=where), pages={})
                     elif isinstance(error, Corruption):
@@ -428,6 +435,7 @@ class Restorer:
             # The backup has no data here, so the pieces are zeros.
             return await self._store(numbers, {})
         try:
+            # `blobs` are the stored copies of a piece. One that has none consists of zeros.
             pieces = [each for each in await reader.list_pieces(page) if each.blobs and each.number in numbers]
         except Corruption as error:
             return await self._store(numbers, dict.fromkeys(numbers, error))

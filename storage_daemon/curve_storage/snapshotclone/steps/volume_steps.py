@@ -58,12 +58,14 @@ async def get_restore_time(context: TermContext) -> int:
 
 
 async def _check_not_rolled_back(run: TaskRun) -> None:
-    """Fail if the metadata was restored since the task began, at which point it stored `restored_ms`.
+    """Fail if the cluster's metadata has been restored from a backup since the task began.
+
+    The task stored the time of the last such restore in `restored_ms` when it began, so any other time means a new one.
 
     The metadata backup may date from the middle of the task. A volume that has since been published and used is then
     back at its staging path, and continuing the task would overwrite its data.
     """
-    # The MDS answers this only after any restore has finished.
+    # The result is not needed. The MDS answers only after any restore has finished, so the time below is then current.
     await run.context.get_volume(_staged(run.task))
     if await get_restore_time(run.context) != run.task.restored_ms:
         raise FailedPrecondition(
@@ -93,7 +95,8 @@ async def create(run: TaskRun) -> None:
     )
     try:
         volume = (await namespace.CreateVolume(request)).volume
-    # Waiting would hide the error from the caller, and there is no progress to lose yet.
+    # A task would wait for space after PoolFull. Fail it instead, so that the caller sees the error. There is no
+    # progress to lose yet.
     except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
     await run.save(volume_id=volume.id)
@@ -206,8 +209,9 @@ async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:
 async def _open_staged(run: TaskRun) -> AsyncIterator[BlockVolume]:
     """Open the staged volume. Write to it only within `TaskRun.transfer`.
 
-    That method first saves the task, which succeeds only while this instance leads. A successor therefore attaches the
-    volume after this instance has done so, and fences its writes.
+    A deposed instance can still attach the volume here, even after its successor. But `transfer` first saves the task,
+    which succeeds only while this instance leads. If it gets to write, it has therefore attached the volume before any
+    successor, whose own attachment fences those writes. A successor that a late attachment fences attaches again.
     """
     epoch = await _take_over(run, "writer")
     try:
@@ -283,13 +287,14 @@ async def publish(run: TaskRun) -> None:
 
 
 async def clean_up(run: TaskRun) -> None:
-    """Delete the temporary snapshot and any volume that remains at the staging path."""
+    """Delete the snapshot that a copy has taken of its source, and any volume that remains at the staging path."""
     await run.delete_temporary_snapshot()
     # The volume at the staging path may be in use. See `_check_not_rolled_back`.
     if await get_restore_time(run.context) != run.task.restored_ms:
         return
     with suppress(NotFound):
         await _fence_and_release(run)
+        # `force` bypasses the trash.
         await run.context.mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=_staged(run.task), force=True))
 
 

@@ -181,6 +181,7 @@ class SupervisedProcess(ABC):
         process = self.process
         if self._failure is not None:
             return Health.FAILED, self._failure
+        # A removal in progress holds the lock, so this one has failed halfway.
         if self.is_removing and not self.lock.locked():
             return Health.FAILED, "it is being removed from this node"
         if process is None or not process.alive or report == Report():
@@ -276,6 +277,7 @@ class SupervisedProcess(ABC):
         Call this before killing any of the processes in `found`, because one may hold the last copy.
         """
         until = self._clock.monotonic() + _KEEPER_TIMEOUT
+        # Try every process, because any of them may be unable to answer. Once one has, the rest change nothing.
         for process in found:
             # `sync_keeper` fetches the descriptor from the current process.
             self.process = process
@@ -355,6 +357,7 @@ class SupervisedProcess(ABC):
             nonlocal started_at
             process = self.process
             if process is not None and process.alive:
+                # This returns when the process has exited, or has been killed because it stopped answering.
                 await process.watch(_PING_INTERVAL, self._config.watchdog, self._on_report)
                 if not self._needs_process():
                     return
@@ -403,6 +406,7 @@ class SupervisedProcess(ABC):
             try:
                 descriptor, blob = await self._keeper.get(self._keeper_key)
             except NotFound:
+                # The keeper has restarted and lost its copy.
                 if await self._recover_descriptor():
                     # The next iteration of the supervision loop starts the process.
                     return

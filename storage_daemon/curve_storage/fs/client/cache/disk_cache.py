@@ -2,7 +2,8 @@
 
 The cache holds the last seen version of each file. Reads and writes add files to it, except bulk writes such as a large
 copy or the extraction of an archive. Their data is rarely read on the same node once it has left the page cache. Writes
-of up to INLINE_LIMIT bytes do not add a file either, because that would slow down the commits of a database.
+of up to INLINE_LIMIT bytes, which are stored in the metadata instead of in objects, do not add a file either, because
+that would slow down the commits of a database.
 
 If all object stores are inside the cluster, only a warm-up adds a large file. Their disks are as fast as the node's, so
 writing the data to the cache would cost more than reading it again.
@@ -14,7 +15,8 @@ version is requested, and dropped when another version is.
 A *stamp* (`ContentStamp`) identifies one version of a file's content, and a cached file is used only for exactly its
 stamp. Version numbers grow by one with each change, so a write can update a cached file in place if that has the
 directly preceding version. A file of an earlier mount is *foreign* until it is adopted, which verifies that a power
-loss has not left it inconsistent. A *warm-up* is a user's explicit request to cache files (see `warmer`).
+loss has not left it inconsistent. A *warm-up* is a user's explicit request to cache files (see `warmer`). A file may be
+cached only in part.
 
 *Staged writes* wait on the same disk for their upload, but are not part of the cache. A mount with a *write lease* on a
 file assigns its version numbers locally, and records the changes in a *journal* that the metaserver applies later.
@@ -160,6 +162,7 @@ class DiskCache:
             data = bytes(data)
 
         def put() -> None:
+            # If more than one batch must be evicted, skip this data. `_put` would evict it all at once.
             if self._trim(ino):
                 self._put(ino, stamp, offset, data)
 
@@ -372,11 +375,12 @@ class DiskCache:
         ino = after.ino
         stamp = ContentStamp.of(after)
         known = None if before is None else ContentStamp.of(before)
+        # An earlier mount's file is useful only if it has exactly the content before this write.
         file = self._find_or_adopt(ino, known)
-        # A version number that was assigned under a write lease is assigned again, to other content, if that lease's
-        # journal is lost. The numbers cannot be compared then, so ignore a file from another lease unless it has
-        # exactly the content to which this write was applied. A `version_lease` of 0 means that the metaserver has
-        # assigned the number, which is then final.
+        # The checks below compare version numbers, which is valid only within one history of the file. If the journal
+        # of a lease that reached version 7 is lost, another write can create a different version 7. `version_lease` is
+        # the lease that assigned a number, or 0 for the metaserver, whose numbers are final. So ignore a file from
+        # another lease, unless it has exactly the content to which this write was applied.
         if file is not None and file.stamp != known and file.stamp.version_lease not in (0, stamp.version_lease):
             file = None
         # A concurrent read may already have cached this version or a later one.
@@ -449,6 +453,7 @@ class DiskCache:
         return max(short, self.used + size - self._limits.size), files
 
     def _make_space(self, size: int, ino: int) -> bool:
+        """Evict as many other files as it takes to cache `size` more bytes of an inode. Return whether they fit."""
         excess_bytes, excess_files = self._excess(size, ino)
         return self._evict(excess_bytes, excess_files, ino)
 
