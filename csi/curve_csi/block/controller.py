@@ -50,8 +50,8 @@ from curve_storage.untrusted import shell_word
 
 EPOCH = "epoch"
 PATH = "path"
-# This key of the publish context is "false" if the volume had no allocated space when it was attached, which means that
-# it is blank.
+# This key of the publish context is "false" if the volume had no allocated space when it was attached. The node then
+# need not scan it in full to prove that it is blank before formatting it.
 WRITTEN = "written"
 SHARED = "shared"
 """The key of the publish context that holds the kind of write ownership. It is missing unless the volume is shared."""
@@ -66,7 +66,10 @@ _SHARING = {
 
 
 def _check_properties(volume: mds.Volume, attributes: Mapping[str, str]) -> None:
-    """Raise FailedPrecondition if a PersistentVolume states other properties than its volume has."""
+    """Raise FailedPrecondition if a PersistentVolume states other properties than its volume has.
+
+    A *property* is a setting on which the stored data depends, such as the sector size.
+    """
     actual = volume_properties.from_reply(volume.properties)
     stated = volume_properties.select(attributes)
     if differences := actual.describe_differences(actual.with_parameters(stated)):
@@ -127,8 +130,11 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         csi_volume = await self._to_csi(volume)
         if request.HasField("volume_content_source"):
             csi_volume.content_source.CopyFrom(request.volume_content_source)
+            # This lets the node mount the file system that the copy has, whichever type the StorageClass names.
             csi_volume.volume_context[parameters.COPIED] = "true"
         csi_volume.volume_context.update(class_parameters.context())
+        # A replicated volume is usable on any node, unless its class restricts its pods to the zones that the request
+        # names. A local volume is already restricted to its node by `_to_csi`.
         if class_parameters.accessibility == "zone" and not is_local_pool(volume.pool):
             requirements = request.accessibility_requirements
             named = [each.segments for each in (*requirements.requisite, *requirements.preferred)]
@@ -211,6 +217,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
                 raise NotFound("there is no such node", where=request.node_id, todo="Check the node's name")
             placement.check_attachment(volume, request.node_id, capability)
             is_attached_here = volume.holder == holder_messages.for_node(request.node_id)
+            # A repeated call must succeed, but the specification requires an error if it asks for another mode.
             if is_attached_here and volume.read_only_attach != read_only:
                 raise AlreadyExists(
                     f"the volume is already attached to node {request.node_id} "
@@ -328,9 +335,10 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         if any(capabilities.unsupported_reason(capability) for capability in request.volume_capabilities):
             return csi.GetCapacityResponse(available_capacity=0)
         largest = max((each.largest_volume for each in usable), default=0)
-        # The scheduler uses the answer for a topology to exclude nodes. Only a replicated pool is listed under the name
-        # that the class gives, and for it no node must be excluded: none is better than another, and only the MDS knows
-        # whether a request fits. For example, a PVC that is restored in place of a deleted one takes over its space.
+        # The scheduler excludes the nodes for which `maximum_volume_size` is too small. That is wanted only for local
+        # pools, whose names include a node, so `pool in pools` means a replicated one. For that, no node is better than
+        # another, and only the MDS knows whether a request fits. For example, a PVC that is restored in place of a
+        # deleted one takes over its space.
         if request.accessible_topology.segments and pool in pools:
             largest = _UNLIMITED_BYTES
         return csi.GetCapacityResponse(

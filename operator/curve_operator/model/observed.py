@@ -277,7 +277,8 @@ class ObservedCluster(ObservedResource):
     def etcd_token(self) -> str:
         """Return the `--initial-cluster-token` of the existing members, or "" if there are none.
 
-        The token contains the resource's UID, which changes if the resource is restored from a backup.
+        A new token contains the resource's UID, which changes if the resource is restored from a backup. The existing
+        members' token is therefore read from their command line, and not derived again.
         """
         for item in self.workloads("etcd"):
             for container in item.spec.template.spec.containers:
@@ -330,7 +331,8 @@ class ObservedCluster(ObservedResource):
     def cluster_id(self) -> str:
         """The cluster's ID, or "" if the MDS has never reported one.
 
-        Once the pool exists, the ID in the status is final. Until then the latest ID from the MDS wins, because etcd
+        An MDS that starts with an empty etcd creates a new ID, so a change shows that etcd has lost its data. Once the
+        pool exists, the ID in the status is therefore final. Until then the latest ID from the MDS wins, because etcd
         may start empty on the wrong nodes before it is pointed to its data.
         """
         recorded = self.status.cluster_id
@@ -358,6 +360,8 @@ class ObservedCluster(ObservedResource):
     @property
     def store_volumes(self) -> set[str]:
         """The paths of the object store volumes that are deleted together with their CurveFilesystems."""
+        # The volume of a file system's first store is named after it. Those of added stores have that path with a
+        # suffix ".NUMBER", which `parse_added_store` splits off.
         first = {names.store_volume(item.name) for item in self.filesystems}
         return {path for path in self.mds.store_volumes if names.parse_added_store(path)[0] in first}
 
@@ -405,7 +409,7 @@ class ObservedCluster(ObservedResource):
         return {node.name: node for node in self.nodes}
 
     def unknown_state_reason(self, pods: Sequence[Pod], now: datetime) -> str:
-        """Return why it is unknown whether any of these pods is running, or "" if the state of at least one is known.
+        """Return why it is unknown whether a daemon's pods are running, or "" if the state of at least one is known.
 
         Kubernetes marks all pods of an unreachable node as not ready, until some seconds after the node returns. The
         container statuses keep what the node last reported.
@@ -420,6 +424,8 @@ class ObservedCluster(ObservedResource):
             node = self.nodes_by_name.get(node_name)
             if node is None or not node.ready:
                 reason = f"node {node_name} is not ready, so it is unknown whether {pod.name} is running"
+            # The node has just returned, and the containers were ready when it last reported. The pod's own condition
+            # probably has not caught up yet.
             elif node.ready_since and now - node.ready_since < NODE_RECOVERY_GRACE and containers_ready(pod):
                 reason = f"node {node_name} has not yet reported whether {pod.name} is running"
             else:
@@ -497,7 +503,10 @@ def is_restarting(workload: Workload) -> bool:
 
 
 def is_stuck_on_old_revision(pod: Pod, workload: Workload) -> bool:
-    """Return whether the pod is not ready and does not use the workload's latest template."""
+    """Return whether the pod is not ready and does not use the workload's latest template.
+
+    A StatefulSet's rolling update waits for such a pod to become ready, so the operator must delete it.
+    """
     revision = pod.metadata.labels.get("controller-revision-hash")
     latest = workload.status.update_revision
     if not revision or not latest or not _has_current_status(workload):

@@ -33,7 +33,8 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     secret = observed.get(Secret, settings.ca_secret)
     authority = parse_authority(secret)
     if authority is None:
-        # If the CA was lost, the new one keeps trusting it, so that the daemons' certificates stay valid for now.
+        # If the CA was lost, its certificate is still in the bundles of the other Secrets. The new bundle keeps it, so
+        # that the daemons' certificates stay valid for now. They are planned in the next reconcile, when the CA exists.
         what = "its Secret cannot be parsed" if secret else "the cluster has none yet"
         plan.add(
             StoreAuthority(
@@ -58,7 +59,10 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
 
 
 def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
-    """Renew the certificates of a paused or invalid cluster, because they expire regardless."""
+    """Renew the certificates of a cluster that is paused or has an invalid spec, because they expire regardless.
+
+    Such a cluster does not get `plan_secrets`. Only dates cause a renewal here, and no CA is created or rotated.
+    """
     authority = parse_authority(observed.get(Secret, settings.ca_secret))
     if authority is None or tls.date_problem(authority.current.cert, now):
         # A new certificate is valid only while its CA is, so renewing would not help.
@@ -93,7 +97,10 @@ def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[
 
 
 def _certificates(settings: ClusterSettings) -> list[tuple[str, list[str]]]:
-    """Return the component name and the subject alternative names of each certificate that the CA issues."""
+    """Return the component name and the subject alternative names (SANs) of each certificate that the CA issues.
+
+    A SAN is a host name, an address, or a URI that grants the holder a role, such as that of an administrator.
+    """
     found: list[tuple[str, list[str]]] = [each for one in COMPONENTS for each in one.certificates(settings)]
     if settings.dashboard is not None:
         found.append((names.DASHBOARD, [VIEWER.uri]))
@@ -107,6 +114,7 @@ def _plan_node_trust_bundle(
     existing = observed.get(Secret, settings.trust_secret)
     if data(existing, "ca.crt") != authority.bundle():
         cause = "trust bundle of nodes: " + ("the CAs changed" if existing else "the Secret does not exist")
+        # Keeping an empty certificate and key writes only the bundle.
         plan.add(IssueCertificate(authority, settings.trust_secret, "", (), "client", cause, keep=(b"", b"")))
 
 
@@ -165,6 +173,7 @@ def parse_authority(secret: Secret | None) -> tls.Authority | None:
         return None
     try:
         current = tls.KeyPair(cert, key)
+        # Reading this property parses the certificate, and raises ValueError if it is malformed.
         _ = current.certificate
         upcoming = None
         if data(secret, "next.crt") and data(secret, "next.key"):

@@ -15,6 +15,12 @@ unallocated segment and a chunk that was never written read as zeros.
 
 The *session* is this client's record at the MDS. It identifies the writer by an *epoch*, which rises when the volume is
 attached elsewhere, and a *generation*, which rises each time that it is opened for writing within an epoch.
+
+Whole-block writes and discards take the range lock in shared mode. They do not wait for each other, but never run
+between the read and the write of a partial block, which would undo them. Reads take no lock.
+
+A *shared* volume is attached to several nodes, of which only the current *owner* may write. Each node's `SharedVolume`
+opens one `BlockVolume` for each epoch.
 """
 
 from __future__ import annotations
@@ -88,6 +94,7 @@ class BlockVolume:
         self._cipher = session.cipher
         self._data = BatchingDataPath(cluster, session, stall, timeout=timeout)
         self._mds = cluster.mds
+        # Only the writer allocates segments, so it can remember for good that one is unallocated. A reader asks again.
         self._segments = SegmentMap(cluster.clock, exclusive=not session.read_only)
         self._range_lock = RangeLock()
         self._throttle = VolumeThrottle()
@@ -585,7 +592,8 @@ class BlockVolume:
 
     def _on_session_lost(self, error: CurveError) -> None:
         if isinstance(error, InUse):
-            # Another client holds the volume for now. The session is retried later.
+            # The session could not be reopened, because another client holds the volume for now. That is retried later.
+            # Any other error is final, and is reported as Fenced, so that callers need to handle only that.
             return
         self._calls.fail_all(
             error

@@ -65,6 +65,8 @@ class Replication:
         members = self.log.membership.members
         for member_id in members:
             if member_id not in self.progress and member_id != self.out.member_id:
+                # The stamp lets the leader ignore replies to earlier messages, which may come from a former replica of
+                # this member.
                 progress = self.progress[member_id] = Progress(self.log.last + 1, self.clock.later_stamp())
                 progress.active = progress.advanced = self.clock.now
         for member_id in [member_id for member_id in self.progress if member_id not in members]:
@@ -79,6 +81,8 @@ class Replication:
         """
         log = self.log
         config = self.config
+        # In the state PROBE, `next` is only a guess. Even if it is beyond the log, an empty append must test it, unless
+        # the follower is known to have everything.
         while progress.next <= log.last or (progress.state == PROBE and progress.match < log.last):
             if progress.state == REPLICATE:
                 if (
@@ -99,6 +103,7 @@ class Replication:
             if progress.next <= log.last:
                 entries = log.slice(progress.next, log.last, config.max_append_bytes, config.max_append_entries)
             last = previous + len(entries)
+            # An append shows that the logs match only up to its last entry, so it must not commit anything beyond.
             commit = log.commit if log.commit < last else last
             self.out.send(APPEND, member_id, previous, term, commit, self.clock.stamp(), False, entries)
             progress.record_sent(last, entries[0].size if len(entries) == 1 else sum([entry.size for entry in entries]))
@@ -125,7 +130,8 @@ class Replication:
         # The probe has succeeded without raising `match`, so `record_ack` has not ended the state PROBE.
         if progress.state == PROBE and message.index == progress.next - 1:
             progress.replicate()
-        # The member turns out to have everything that was discarded, so the log suffices.
+        # A late reply shows that the member has everything that was discarded. The log suffices, so return to the state
+        # REPLICATE. (`Progress.replicate` only changes the state, whereas `self.replicate` sends.)
         if progress.state == SNAPSHOT and progress.match >= self.log.base:
             progress.replicate()
         if progress.match < self.log.last:
@@ -142,6 +148,7 @@ class Replication:
             return
         if progress.state == PROBE and message.index != progress.next - 1:
             return
+        # Try an entry before the rejected position, and none beyond the end of either log.
         index = min(message.hint, message.index - 1, self.log.last)
         # An entry with a later term than the follower's cannot match, so skip all of those.
         while index > self.log.base:

@@ -177,7 +177,8 @@ class MetaService:
             # alone exceed the limit.
             if machine.inspect(header, lambda each: pressure.is_fragmented(each, query.quota_dir, limit)):
                 return refusal
-            # Its files stay writable, but their data must go to the object store.
+            # Its files stay writable, but their data must go to the object store. Small files and writes could
+            # otherwise be stored *inline*, in the metadata, and so on the metaservers' disks.
             reply.small_files = False
             reply.inline_bytes = 0
         return reply
@@ -200,7 +201,8 @@ class MetaService:
         is_full = self._is_full(header.group)
         if is_full or self._exceeds_limit(header, command):
             when_full = pressure.when_full(command)
-            # A replica that may not be the leader must not make the sender wait. `submit` refers it to the leader.
+            # Only a replica that is certain to be the leader makes the sender wait. Any other goes on to `submit`,
+            # which refers the sender to the leader if that is another replica.
             if is_full and when_full is WhenFull.WAIT and self._host.lease_valid(header.group):
                 raise StoreReadOnly(
                     "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
@@ -209,9 +211,10 @@ class MetaService:
             if when_full is WhenFull.DECLINE:
                 request.reply(b"", encode(Reply()))
                 return
-            # A quota directory that exceeds its limit may do so for good, so even a WAIT command fails there.
-            # RefuseGrowth replaces the command and fails with ENOSPC when it is applied. Going through the log lets the
-            # retry of a command that has already been applied get its cached reply instead.
+            # `not is_full` means that the directory exceeds its limit, which `_exceeds_limit` never reports for a RUN
+            # command. That state may be permanent, so even a WAIT command fails. RefuseGrowth replaces the command and
+            # fails with ENOSPC when it is applied. Going through the log lets the retry of a command that has already
+            # been applied get its cached reply instead.
             if when_full is WhenFull.FAIL or not is_full:
                 payload = encode(RefuseGrowth())
         if isinstance(command, ExpireTrash):
@@ -259,7 +262,8 @@ class MetaService:
             machine = self._machine(header.group)
             if isinstance(query, GetSpace):
                 query.disk_nearly_full = self._is_nearly_full(header.group)
-            # For the two long polls, this only validates the request. Their real replies are sent later.
+            # WatchInvalidations and WatchLease are long polls, which are answered when something happens. For them,
+            # this only validates the request.
             reply = machine.query(header, query)
             if isinstance(query, WatchInvalidations):
                 # Each mount has at most one poll, and hundreds of them must not make the server look overloaded.
@@ -304,6 +308,7 @@ class MetaService:
 
     def _get_leader(self, request: Request) -> None:
         group = msgspec.msgpack.decode(request.meta, type=_Group).group
+        # This raises if there is no replica of the copyset here.
         self._machine(group)
         status = self._host.status(group)
         request.reply(encode({"leader": status.leader, "term": status.term}))
@@ -316,7 +321,8 @@ class MetaService:
             raise InvalidArgument("a number in the request is out of range", todo="Upgrade the client")
         if request.identity is not None:
             request.identity.check(SCOPE, header.filesystem, write=write)
-            # An administrator chooses the ID of a maintenance session.
+            # A mount may use only its own session. An administrator's token (0) is valid for any, because the holder
+            # chooses the ID of its maintenance session itself.
             if _mount_of(request) not in (0, header.session):
                 raise PermissionDenied(
                     "the token belongs to another mount", todo="Use the token that the MDS issued for this mount"

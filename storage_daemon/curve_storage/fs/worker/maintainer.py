@@ -119,7 +119,7 @@ class Maintainer:
         self._scanner = ChunkScanner(session, compactor, config, partition_ino)
         self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
-        # The quota directories whose writes may be waiting for the space of their deleted files.
+        # The urgent quota directories that have deleted files, whose space their writes may be waiting for.
         self._waiting: list[int] = []
         self._changed_at = cluster.clock.monotonic()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
@@ -219,7 +219,8 @@ class Maintainer:
         unused = await referrals.list_names(metadata, self._partition_ino)
         unused -= {each.name for each in await quotas.list_partition(metadata, self._partition_ino)}
         # A creation adds the referral before the directory, so release a name only if it was unused in the previous
-        # round too. Releasing it earlier would be safe, but would make the creation start again.
+        # round too. Releasing it earlier would be safe, because `release_name` first revokes the name in this
+        # partition, which fails if the directory exists by then. But the creation would have to start again.
         for name in sorted(unused & self._unused_names):
             await referrals.release_name(metadata, name)
         self._unused_names = unused
@@ -267,10 +268,14 @@ class Maintainer:
         )
 
     async def _collect_garbage(self) -> None:
-        """Collect batches until none is due (`deleted` is None). While a directory is urgent, keep polling instead."""
+        """Collect batches until none is due (`deleted` is None).
+
+        While a directory is urgent, keep polling instead, so that what its compaction frees is deleted at once.
+        """
         while True:
-            # Pacing ends as soon as the store is nearly full. Collecting early also needs little free space, because it
-            # makes readers retry and can make a metadata dump unusable.
+            # A large store can be nearly full and still have gigabytes free. That ends the pacing, but does not justify
+            # collecting early, which has a price: readers that have cached old slices must retry, and a *dump* (an
+            # export of the metadata) becomes unusable when its objects are deleted.
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
             deleted = await garbage.collect_batch(
@@ -313,6 +318,7 @@ class Maintainer:
         interval = self._config.orphan_interval_seconds
         now = self._cluster.clock.monotonic()
         shortest = min(interval, _MIN_ORPHAN_INTERVAL)
+        # The partition stores when the last collection finished, so the schedule survives a restart of the worker.
         due = self._space.orphan_scan_age_ms / 1000 >= (shortest if self._space.nearly_full else interval)
         # An interval of 0 turns the collection off. A failed one stays due, so attempts are limited separately.
         if interval and due and now >= self._next_orphan_attempt:

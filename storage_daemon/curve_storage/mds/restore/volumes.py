@@ -10,6 +10,10 @@ change that never reached the homes, and an earlier restore of another backup ma
 
 A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. A *cut* is the
 versioned message that tells the copysets a volume's snapshots and the snapshot number `sn` that its writes must carry.
+
+A volume's `cut_version` is the version of its current cut, and `sent_cut_version` the one that all its copysets are
+known to have. While the first is higher, the MDS keeps sending the cut in the background. A copyset keeps only the cut
+with the highest version. `traces.sn` and `traces.cut_version` are what the copysets have reported.
 """
 
 from __future__ import annotations
@@ -33,7 +37,8 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
     volume too, but its segments were found, the result has no path.
     """
     home = tables.homes.get(volume)
-    # The backup wins only if it says that newer facts had reached the homes, and a skipped copyset may be hiding them.
+    # `home.version` is the version of the facts that a home had committed when the backup was taken. If that is above
+    # the newest one found, a skipped copyset may have the newer facts, and the backup is used in their place.
     if traces.facts and not (has_skipped and home and home.version > traces.version):
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:
@@ -83,8 +88,9 @@ def hide_partial_groups(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) 
     A group is incomplete if only some of its volumes have recorded it. No caller was told that it succeeded.
     """
 
-    # `group_cuts` lists each volume of the group with the cut version that it has once it has recorded its snapshot. A
-    # volume that was deleted since proves nothing.
+    # `group_cuts` lists each volume of the group with the `sent_cut_version` that it has once it has recorded its
+    # snapshot. A volume that was deleted since proves nothing. A `hidden` snapshot is deleted as far as users are
+    # concerned.
     def is_missing(volume: int, cut_version: int) -> bool:
         entry = volumes[volume].entry if volume in volumes else None
         return entry is not None and entry.status != DELETING and entry.sent_cut_version < cut_version
@@ -97,7 +103,8 @@ def hide_partial_groups(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) 
 def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Callable[[int], int]) -> EntryRecord:
     """Return a restored volume, marked to resend its list of snapshots (cut) if a copyset may have a different list.
 
-    That is so after an interrupted snapshot, and for the segment of a failed allocation, which never received the list.
+    There are two such cases. A snapshot was interrupted after its cut had reached a copyset, but before the facts
+    recorded it. Or a segment was found whose allocation had failed before its copysets received the list.
     `next_version` returns a number that is greater than its argument.
     """
     sn = max(entry.sn, traces.sn)
@@ -105,8 +112,9 @@ def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Call
     # and has segments that the metadata lacked, any of which may be from a failed allocation.
     if traces.cut_version <= entry.cut_version and not (sn and traces.found):
         return entry
-    # A `cut_version` above `sent_cut_version` makes the snapshot cleaner send the cut. One version is left out, because
-    # taking a snapshot sends version v to the copysets but stores v + 1, so that may have been issued too.
+    # Raising `cut_version` has the cut sent again, and it must exceed every version ever issued. Taking a snapshot
+    # sends version v to the copysets but stores v + 1. If v is the highest that was seen, the result is thus at least v
+    # + 2.
     return replace(entry, sn=sn, cut_version=next_version(max(entry.cut_version, traces.cut_version) + 1))
 
 
@@ -131,8 +139,8 @@ def with_new_epoch(entry: EntryRecord, epoch: int) -> EntryRecord:
     The *epoch* is the number by which copysets fence writers: they reject those with a lower one. `generation` orders
     the writers within an epoch, and so starts again. `fenced_epoch` is the epoch that all copysets are known to have.
     """
-    # `attach_epoch` lets the node continue to present the epoch that it got with its attachment. A shared volume has
-    # that epoch in each of its attachments instead. `fenced_epoch` is set in advance: the caller fences the copysets
-    # before it stores the record.
+    # A node opens the volume with the epoch that it got with its attachment, and knows nothing of the restore. So keep
+    # that one in `attach_epoch`, where 0 means the current epoch. A shared volume has it in each of its attachments
+    # instead. `fenced_epoch` is set in advance: the caller fences the copysets before it stores the record.
     attach_epoch = 0 if entry.shared else entry.attach_epoch or entry.epoch
     return replace(entry, attach_epoch=attach_epoch, epoch=epoch, fenced_epoch=epoch, generation=0)

@@ -116,7 +116,7 @@ class TopologyRegistry:
         """Register a new or returning chunkserver and return its record.
 
         A first registration can be repeated without the secret, in case its reply was lost. Once the secret has been
-        presented, it is always required.
+        presented, the record is `confirmed`, and the secret is always required.
         """
         for what, value in (
             ("uuid", registration.uuid),
@@ -137,6 +137,8 @@ class TopologyRegistry:
             # with metadata that has been lost. It keeps its ID if that loss is accepted, and is refused otherwise.
             if known is None:
                 if registration.secret:
+                    # If the disk is of this cluster, it shows that the metadata is outdated, and this raises unless
+                    # that loss is already accounted for. A disk of another cluster is noted for `lost_clusters` below.
                     self._version_guard.check_unknown_disk(registration.address, registration.mark)
                 if registration.secret and not self._is_missing_from_metadata(registration):
                     raise Unauthenticated(
@@ -155,6 +157,8 @@ class TopologyRegistry:
                     self._version_guard.note_new_disk(record.id)
             else:
                 record = await self._register_returning(self._context.tables.chunkservers[known], registration)
+            # This raises if the disk has seen newer metadata than etcd has. Otherwise the disk counts towards the
+            # confirmation described above.
             self._version_guard.check_mark(record.id, registration.mark)
             await self._take_address(record)
             self._count_as_heartbeat(record)
@@ -223,6 +227,7 @@ class TopologyRegistry:
             self.authenticate(record.id, registration.secret)
         elif record.confirmed:
             raise self._wrong_secret(record)
+        # `may_return` marks a disk that was retired only because its local pool was abandoned; see `readmit`.
         if record.admin == RETIRED and not record.may_return:
             raise FailedPrecondition(
                 f"chunkserver {record.id} was retired",
@@ -468,6 +473,8 @@ class TopologyRegistry:
                 or self._context.tables.copysets_of.get(record.id)
             ):
                 continue
+            # The records show a new member only once its move has finished. A disk that looks empty may therefore
+            # already have a vote that a copyset needs, so wait until the reports rule that out.
             if any(
                 check(self._context, record.id)
                 for check in (
@@ -495,7 +502,11 @@ class TopologyRegistry:
     ) -> PoolRecord:
         """Create a pool on the daemons that have registered with its name, or resume an interrupted creation.
 
-        The chunkservers are ordered to create the replicas in the replies to their next heartbeats.
+        The chunkservers are ordered to create the replicas in the replies to their next heartbeats. A resumed creation
+        plans all copysets again, but stores only those whose numbers are missing.
+
+        `scatter_width` is the number of other chunkservers with which each should share a copyset. For all counts, 0
+        selects the default.
         """
         if not name:
             raise InvalidArgument("a pool needs a name", todo="Specify a name")
@@ -554,6 +565,7 @@ class TopologyRegistry:
                     scatter_width=plan.min_scatter_width,
                     zones=zones,
                     requested_scatter=scatter_width,
+                    # Unless their number was requested, the pool gets more copysets as chunkservers are added.
                     grows=not copysets,
                     kind=kind,
                 )

@@ -143,7 +143,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return {*self.sent_points, *([self.last_point.id] if self.last_point else [])}
 
     def returned_to(self, point: LastPoint) -> Record:
-        """Return the record for volumes that were reverted to the recovery point `point`, without any later points."""
+        """Return the record for volumes that were reverted to the recovery point `point`.
+
+        The volumes now lack the writes of all later points, so those must leave `shared_points`.
+        """
         last = point if self.last_point and self.last_point.id > point.id else self.last_point
         return replace(self, last_point=last, sent_points=tuple(each for each in self.sent_points if each <= point.id))
 
@@ -191,7 +194,8 @@ def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> 
             # Ignore a label that was copied from another volume.
             if member.volume_id == volume.id:
                 labels[settings.name].append((settings, member))
-    # A replication without volumes has no labels, so its stored record is all that there is.
+    # A replication without volumes has no labels, so its stored record is all that there is. Any other stored record
+    # may be outdated, and is dropped unless some label names the replication.
     records = {name: replace(each, new_path="") for name, each in stored.items() if not each.active}
     for name, found in labels.items():
         newest = max((settings for settings, _ in found), key=lambda each: (each.created_ms, each.version))
@@ -253,7 +257,8 @@ def _check_count(name: str, count: int) -> None:
 def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Member]) -> Record:
     """Return a replication's record with the role, settings and volumes of a configuration request applied.
 
-    `listed` has a new member for each of the request's volumes.
+    `listed` has a new member for each of the request's volumes. A request without volumes leaves the members unchanged,
+    just as a setting that it omits keeps its value.
     """
     settings = record.settings
     standby = request.standby
@@ -278,8 +283,9 @@ def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Memb
     if listed:
         present = {(each.key, each.volume_id): each for each in record.active.values()}
         keys = {each.key for each in listed}
-        # A member leaves if an earlier request has listed it, or if its key is listed now. The loop below takes that
-        # back for those that are listed again with the same key and volume.
+        # First mark as having left all members that this request may displace: those that an earlier request has
+        # listed, and those whose key it uses. The loop then lists the request's volumes, whose entries override the
+        # former in `with_members`. A volume that keeps its key keeps its old entry, and thus its UID.
         changed = [replace(each, has_left=True) for each in present.values() if each.is_listed or each.key in keys]
         for new in listed:
             old = present.get((new.key, new.volume_id), new)

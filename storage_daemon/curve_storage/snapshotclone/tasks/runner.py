@@ -1,7 +1,8 @@
 """Run backup, restore and copy tasks, and record each finished step in etcd so that a new leader can resume them.
 
-A step that fails for a temporary reason, such as an unreachable or full store, is retried until `supervisor` stops the
-task. Any other error fails the task. In both cases the task ends with a step that removes what it no longer needs.
+A step that fails for a temporary reason, such as an unreachable or full store, is retried until the task has been
+stalled for so long that the module `supervisor` fails it. Any other error fails it at once. A failed task still runs
+its CLEAN_UP step, if it has one, which removes what is no longer needed.
 
 A *task* is the record of one such operation, and a *run* (`TaskRun`) is its execution in this process. A task that
 needs a stable image of its source takes a *temporary snapshot*. A restore or copy fills its volume at a staging path,
@@ -50,7 +51,8 @@ STEPS: Mapping[Kind, Steps] = {
         "upload": partial(backup_steps.upload, volume_pages.add_pages),
         CLEAN_UP: partial(backup_steps.clean_up, TaskRun.delete_temporary_snapshot),
     },
-    # A deletion reuses the record of the backup's task, which it may have interrupted before that could clean up.
+    # A deletion reuses the record of the backup's task. It may have interrupted that task before its clean-up, so it
+    # begins by deleting the temporary snapshot.
     "delete": {DELETE_SNAPSHOT: TaskRun.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": verify_steps.verify},
     "restore": {
@@ -186,7 +188,8 @@ class TaskRunner(ScrapeCollector):
     async def _make_room(self) -> bool:
         """Remove the record of the oldest successful backup or deletion, and return whether there was one.
 
-        `expire` deletes any snapshot that such a task has left.
+        Unlike `forget`, this does not repeat the clean-up. Such a task can have left only a temporary snapshot, which
+        `expire` deletes as an orphan.
         """
         async with self._context.lock("room for tasks"):
             for task in list(self._table.tasks.values()):
@@ -217,15 +220,16 @@ class TaskRunner(ScrapeCollector):
         async with self._context.lock(task_id):
             await self._interrupt(task_id)
             try:
-                # The cancelled run may still be writing its record. This is a write to etcd too, and they are made one
-                # at a time, so the record is final afterwards.
+                # The cancelled run may still be writing its record. Confirming the leadership is a write to etcd too,
+                # and the table makes one at a time, so the record is final afterwards.
                 await self._table.confirm_leadership()
                 yield self.get(task_id)
             finally:
                 self._spawn(task_id)
 
     async def _interrupt(self, task_id: str) -> None:
-        # Before Python 3.12, `wait_for` swallows a cancellation that coincides with its result.
+        # Cancel repeatedly, because before Python 3.12, `wait_for` in a step swallows a cancellation that coincides
+        # with its result.
         while task_id in self._running:
             worker = self._running[task_id].worker
             worker.cancel()
@@ -247,7 +251,8 @@ class TaskRunner(ScrapeCollector):
                 await self._run_step(run)
                 run.waiting = None
             except CurveError as error:
-                # The task has made progress since the previous error, so the pauses start short again.
+                # `waiting` is the last error, and any progress clears it, even within a step. If there has been
+                # progress since the previous error, the pauses start short again.
                 if run.waiting is None:
                     backoff = Backoff(0.2, 30.0)
                 run.waiting = TaskError.of(error)

@@ -92,6 +92,8 @@ class LayerTable:
         self.file_count = 0
         self.dependent_chunks = 0
         self._by_volume: dict[int, dict[int, LayerStack]] = {}
+        # The ID of the newest layer file. These IDs count up from NEW_LAYER, which is itself no file. The counter is
+        # part of the replicated state, so that all replicas choose the same IDs.
         self._last_file = NEW_LAYER
         # For each source chunk, the snapshot from which each dependent chunk was cloned.
         self._clones: dict[int, dict[int, int]] = {}
@@ -165,7 +167,8 @@ class LayerTable:
     def destination(self, chunk: int, volume: int, offset: int, length: int) -> int:
         """Return the ID of the file to which a write to a range of a chunk would go now.
 
-        The result is NEW_LAYER if the write needs more space in a layer, the sparse file for writes after a snapshot.
+        This tells whether the write needs space. The result is NEW_LAYER if it would create a layer file or make one
+        grow. The base is preallocated, so it never grows.
         """
         stack = self.stack(chunk, volume)
         position = stack.writable(self._retained(stack))
@@ -267,6 +270,7 @@ class LayerTable:
         for stack in self.stacks_of(volume):
             if stack.origin is not None:
                 stack.origin = stack.origin._replace(flatten=True)
+                # Every change of a stack must clear its cached encoding for checkpoints.
                 stack.encoded = b""
                 self._nominate(stack)
 
@@ -298,8 +302,9 @@ class LayerTable:
 
         The payload holds the blocks of `move.data` in order. The contents of the chunk and its snapshots do not change.
 
-        The source cannot have been written since the leader read it. It may have lost blocks to newer writes, and those
-        are skipped.
+        The payload cannot be outdated, because the source is never written: it is either a snapshot's data, or a layer
+        above the lowest of its tier. A write since the leader's read has taken its blocks from the source, and those
+        are skipped here.
         """
         stack = self.stacks.get(move.chunk)
         if stack is None:
@@ -315,6 +320,8 @@ class LayerTable:
         elif stack.origin is not None:
             # This flattens a clone: the base takes the blocks of the origin that it does not own yet.
             if move.chunk not in ids:
+                # The base goes below all layers, and is born when the chunk was cloned. Exactly the views that saw the
+                # origin therefore see it.
                 stack.layers.insert(0, Layer(move.chunk, stack.origin.sn))
             position = 0
             top = 0
@@ -353,6 +360,8 @@ class LayerTable:
         if position >= 0:
             return position
         if self._is_empty(stack):
+            # There is nothing to preserve, so create the base. Otherwise a sparse layer is added, even for a clone
+            # without any, because the blocks that it does not own must still come from below.
             stack.layers.append(Layer(stack.chunk, sn, ALL_BLOCKS))
         else:
             self._last_file += 1
@@ -376,7 +385,8 @@ class LayerTable:
         if target.file != stack.chunk:
             self._update(files, target, owned, (target.data | blocks) ^ zeros)
             return
-        # The target is the base, whose file records itself which blocks are zeros.
+        # The target is the base. Its file records itself which blocks are zeros, so `data` includes all that it owns,
+        # and zeros are discarded in the file. `stored` is 0, because only the space of sparse files is counted.
         target.assign(owned, owned, 0)
         for offset, length in extents(zeros):
             files.discard_in_file(target.file, stack.volume, target.birth, offset, length)

@@ -14,7 +14,7 @@ shows which blocks were written.
 
 Layer files, which hold what is written after a snapshot, are sparse, so they are created and deleted instead. They
 count against `chunk_files.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it
-afterwards. The *target* is the number of files that remains.
+afterwards. The *target* is the number of files that should exist: those that the size allows, minus those given up.
 
 Three kinds of space are set aside:
 
@@ -33,6 +33,9 @@ A worker thread preallocates ("formats") and cleans files, and recycles those th
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
 its own thread. Both threads take names from the queues without a lock, so they catch IndexError instead of testing
 whether a queue is empty.
+
+Released files that the worker has not recycled yet are in the queue `released`. Those of removed replicas wait in the
+directory `trash`, which is unrelated to the trash of volumes.
 """
 
 from __future__ import annotations
@@ -121,7 +124,9 @@ class ChunkPool:
         self._log_size = log_size
         # The number of files that `chunk_files.size` allows. `scan` calculates it for a percentage.
         self._size = 0 if isinstance(config.size, str) else self._files_for(config.size)
-        # The size that was calculated for a percentage, until preallocation has finished and it is stored.
+        # A size that was newly calculated for a percentage. It is stored only when preallocation has finished, because
+        # it may still shrink until then (see `_stop_at_headroom`). Afterwards it is fixed, because the MDS relies on
+        # it.
         self._provisional: pool_size.PoolSize | None = None
         self._is_shared = False
         # The size of the file `log-space`.
@@ -288,7 +293,9 @@ class ChunkPool:
     def take_or_allocate(self, destination: Path, share: int = 2) -> None:
         """Move a blank chunk file to `destination`, allocating one beyond `chunk_files.size` if the pool is empty.
 
-        Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints.
+        Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints. By
+        default, half of the margin may be used. A `share` of 4 allows three quarters, for a file that will replace
+        another and so needs the space only briefly.
 
         Raises:
             NoSpace: Less than 1 / `share` of the margin, or too little of a shared file system, would remain.
@@ -431,6 +438,8 @@ class ChunkPool:
             self._retry_at = 0.0
             self._wake.set()
         try:
+            # Delete free files above the target, but only as many as layers account for, and few at a time because this
+            # blocks the event loop. Any other surplus disappears when files are recycled.
             for _ in range(min(self._total - self._target, self.layer_share, _MAX_SHRINK_BATCH)):
                 self.delete_free_file()
         except OSError as error:
@@ -510,7 +519,9 @@ class ChunkPool:
         """
         self._adjust_log_space()
         return (
-            # Cleaning can take minutes, so first keep half of the ready files in stock for new writes.
+            # Reusing files comes before allocating new ones. But cleaning can take minutes, so first keep half of the
+            # ready files in stock for new writes. The first batch is allocated early because the server's readiness
+            # waits for it, and the rest of the preallocation is the least urgent.
             (self.is_recycling and self._stage_one(self._config.ready // 2))
             or self._clean_batch()
             or self.released.recycle_batch()
@@ -618,12 +629,13 @@ class ChunkPool:
         return bool(created) or self._total >= self._target
 
     def _stop_at_headroom(self, files: int) -> bool:
-        """Settle for `files` chunk files if others have taken the space since the size was calculated.
+        """Settle for `files` chunk files if other programs have taken the space since the size was calculated.
 
         Returns whether it did. May raise OSError.
         """
         if not (self._provisional and self._is_shared) or files < pool_size.MIN_FILES:
             return False
+        # `spare_bytes` is the free space beyond the headroom.
         if pool_size.spare_bytes(self._root) >= FILE_SIZE:
             return False
         self._size = files + self.layer_share

@@ -3,6 +3,9 @@
 A read lease covers *ranges* of inode numbers in one quota directory. No mount can change an inode that it *protects*
 without ending the lease first, so entries are never invalidated individually: the whole cache is dropped with the
 lease. *Slices* say where the data of a file is.
+
+The entries of a directory are ordered by their *position*. A listing is read in *pages*, each of which has up to
+`limit` entries that follow the position `after`, and includes their inodes.
 """
 
 from __future__ import annotations
@@ -30,7 +33,11 @@ _POSITION: Final = attrgetter("position")
 
 
 def is_leasable(inode: Inode) -> bool:
-    """Return whether an inode may be cached under a read lease: it is linked, not write-leased and not the root."""
+    """Return whether a read lease protects an inode, provided that it covers the inode's range and quota directory.
+
+    The metaservers do not end read leases when the root directory or an unlinked inode changes. An inode under a
+    *write lease* is changed locally by the mount that holds that lease, without asking them at all.
+    """
     return inode.links > 0 and not inode.lease and inode.ino != ROOT_INO
 
 
@@ -77,7 +84,8 @@ class CachedInodes:
             start = bisect_right(entries, query.after, key=_POSITION)
             page = entries[start : start + query.limit]
             return ListReply(inode=inode, entries=page, is_last=len(page) < query.limit)
-        # Only the first page of the first chunk is cached, without the list of shared slices.
+        # Only small files have their slices cached, so the cached reply answers just the query for the start of the
+        # first chunk. It does not say which slices are shared with snapshots or clones, which `find_shared` asks for.
         if isinstance(query, GetSlices) and not (query.chunk or query.after or query.find_shared):
             return self._slices.get(inode.ino)
         # Extended attributes are not cached, but the inode shows if there are none. A query without a name lists them.
@@ -98,6 +106,7 @@ class CachedInodes:
         """Cache an inode if the lease protects it, and return the cached copy or None."""
         if inode.quota_dir != self._quota_dir or read_range_of(inode.ino) not in ranges or not is_leasable(inode):
             return None
+        # A cached copy never needs replacing, because the inode cannot have changed under the lease.
         known = self.by_ino.get(inode.ino)
         if known is None:
             known = self.by_ino[inode.ino] = inode
@@ -107,7 +116,8 @@ class CachedInodes:
     def add_name(self, directory: int, name: bytes, ino: int) -> None:
         """Cache the inode number that a name in a directory refers to or, with `ino` 0, that the name is missing.
 
-        The directory must already have been cached when the name was looked up.
+        The directory must already have been cached when the name was looked up. Any change of its names changes the
+        directory too, so the lease then protects them.
         """
         names = self._names.setdefault(directory, {})
         if name not in names:

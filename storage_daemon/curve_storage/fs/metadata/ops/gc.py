@@ -21,6 +21,10 @@ Two queues hold the pending work, each sorted by time: the UNLINKED keys for ino
 A *slice* is the record of one written range of a file, and names the objects with its data. Times are milliseconds on
 the partition's clock, which only commands advance. A *step* is one `CollectGarbage` command. It blocks all other
 commands of the partition, so its work is limited, and the worker repeats it until nothing is due.
+
+An unlinked file counts towards its quota only while a mount is known to have it open, which `open_unlinked` records.
+`charge_unlinked` and `uncharge_unlinked` start and stop that. The work of a step is measured in slices, for which
+`last_slice_seq`, the number that a file has ever had, is an upper bound.
 """
 
 from __future__ import annotations
@@ -60,7 +64,11 @@ _OPEN_MARGIN_MS: Final = 2000
 _EARLY_RETRY_MS: Final = 10_000
 """Early collection retries a failed deletion after this time, instead of after a retention period."""
 _REMOVING: Final = -1
-"""The value of `Inode.last_open_time` for an inode whose removal has begun."""
+"""The value of `Inode.last_open_time` for an inode whose removal has begun.
+
+Part of its data is gone, so it must not be retained or linked again. Its UNLINKED key keeps the old time, and stays
+until the removal is complete.
+"""
 
 
 def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) -> None:
@@ -122,7 +130,8 @@ def retain_open(partition: Partition, inode: Inode, session: int) -> None:
 def record_close(partition: Partition, inode: Inode, session: int) -> None:
     """Stop counting an unlinked file towards its quota, because a mount has closed it."""
     slices.uncharge_unlinked(partition, inode)
-    # The file may have grown or shrunk since it was queued.
+    # Queue it again with the same time, without this session. That also updates whether it is in the index, because the
+    # file may have grown or shrunk since it was queued.
     if inode.last_open_time != _REMOVING:
         openers = _openers(partition.get(_index_key(inode)))
         _dequeue(partition, inode)
@@ -159,10 +168,12 @@ def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetG
         cutoff = max(cutoff, reported - _OPEN_MARGIN_MS)
     cutoff = max(0, cutoff)
     due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, cutoff), limit)
+    # The third case applies only if the oldest report is older than SESSION_TTL. Otherwise no mount is silent.
     if not (request.early and request.waiting) or reported >= now - SESSION_TTL * 1000:
         return due
     # Writers are waiting for space, but a mount has stopped reporting. Also take the files of their directories that no
-    # silent mount is known to have open.
+    # silent mount is known to have open. The search starts at `cutoff`, because `due` has the older ones. These files
+    # come first, because the writers need them.
     silent = {session for session in reports if not sessions.is_alive(partition, session)}
     reported = min([now, *(time for session, time in reports.items() if session not in silent)])
     needed = (
@@ -202,8 +213,9 @@ def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSli
         before = _POSTPONED
         retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS)
     else:
-        # A metadata dump is usable only while its objects exist, so garbage from `held_since` onwards is kept. That of
-        # deleted quota directories has the time DUE_IMMEDIATELY, and is always included.
+        # Garbage is due if its key's time is below `before`. A metadata dump is usable only while its objects exist, so
+        # garbage from `held_since` onwards is kept. That of deleted quota directories has the time DUE_IMMEDIATELY, and
+        # is always included.
         before = max(slices.DUE_IMMEDIATELY + 1, min(expired, space.held_since(partition)))
         retry_before = expired
     due = partition.scan(keys.GARBAGE, keys.key(keys.GARBAGE, before), _MAX_GARBAGE_PER_REPLY)
@@ -269,7 +281,8 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
         if work >= slices.MAX_SLICES_PER_STEP:
             break
         if inode.trash_links:
-            # The trash keeps the inode, so it only leaves the queue. Purging its last trash entry queues it again.
+            # One of the inode's former names is in the trash, from which it can be recovered. It therefore only leaves
+            # the queue. Purging its last trash entry queues it again.
             slices.uncharge_unlinked(partition, inode)
         else:
             work += _weight(inode)
@@ -300,7 +313,7 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
             slices.remove_slice(partition, inode, key, slices.decode_slice(value))
     elif inode.is_file and not slices.resize(partition, inode, 0):
         return False
-    # A file that has been compacted has a further key for each compacted chunk.
+    # `layout` is not 0 once a file has been compacted. It then has a further key for each compacted chunk.
     if inode.layout:
         layouts = partition.scan_prefix(keys.key(keys.CHUNK_LAYOUT, inode.ino), slices.MAX_SLICES_PER_STEP)
         for key, _ in layouts:
@@ -327,7 +340,12 @@ def mark_deleted(partition: Partition, directory: int, position: int = 0) -> Non
 
 
 def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, bytes]]) -> None:
-    """Remove a bounded number of entries and inodes from the directories that are queued for removal."""
+    """Remove a bounded number of entries and inodes from the directories that are queued for removal.
+
+    There is no recursion: a subdirectory loses its entry and joins the queue. Each directory's entries are read from
+    its listing index, the POSITION keys, starting after the position that its queue entry records. If a file cannot be
+    removed completely, its entry stays, so that the next step continues with it.
+    """
     remaining = _MAX_INODES_PER_STEP
     work = 0
     for queue_key, emptied_up_to in deleted_dirs:
