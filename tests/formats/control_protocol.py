@@ -36,7 +36,7 @@ _STATISTICS = SessionSummary(
 )
 _VOLUME_REPORT = Report(
     pid=15,
-    version="0.2.0",
+    version="9.8.7",
     stage=WorkerStage.SERVING,
     prepared=True,
     stalled="waiting",

@@ -256,6 +256,7 @@ async def reused_blocks(scenario: Scenario) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tickets, "LIFETIME", 1e6)
+        patch.setattr(tickets, "MAX_REMAINING_SECONDS", 2e6)
         await reuse_blocks(mount, other, part := await new_ticket())
         await assert_refused(mount.use(part), "freed")
         # Neither a new leader nor one that has dropped its records has seen the discard.
@@ -309,6 +310,7 @@ async def takeover(scenario: Scenario) -> None:
     mount, other = await two_tenants(scenario)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tickets, "LIFETIME", 1e6)
+        patch.setattr(tickets, "MAX_REMAINING_SECONDS", 2e6)
         await mount.write(SIZE)
         part, (former, _) = await mount.ticket(), scenario.attachment()
         scenario.cut([former], {*CHUNKSERVERS, *MDS_MEMBERS, *SERVERS, "program"} - {former})
