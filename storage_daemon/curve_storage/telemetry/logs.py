@@ -84,10 +84,12 @@ class RateLimiter:
 
 
 class _Processors:
-    """The processors of Curve's loggers: those of the process, which never get to see a secret.
+    """The structlog processors of Curve's loggers: the configured ones, preceded by a step that hides secrets.
 
     A program that embeds Curve may not call `configure`. By default, structlog then prints the local variables of a
     traceback, which include keys. The program's own loggers are not affected.
+
+    This is an iterable and not a list, so that the configuration is looked up each time that a line is logged.
     """
 
     def __iter__(self) -> Iterator[structlog.typing.Processor]:
@@ -145,7 +147,7 @@ def configure(level: str = "info", component: str = "", node: str = "", stream: 
     for old in list(root.handlers):
         root.removeHandler(old)
     root.addHandler(handler)
-    # Libraries log only warnings and errors, except that the level debug also shows their informational lines.
+    # The root level applies to libraries: debug gives INFO, info gives WARNING, and higher levels stay as they are.
     root.setLevel(max(number, logging.WARNING) if number > logging.DEBUG else logging.INFO)
 
 

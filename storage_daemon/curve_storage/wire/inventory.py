@@ -28,7 +28,8 @@ class FactsRequest(msgspec.Struct):
 class KeyRecordsRequest(msgspec.Struct):
     """A request to store the wrapped data keys (key records) of encrypted volumes in a copyset, by volume ID.
 
-    Of two records for one volume, the copyset keeps the one whose bytes compare greater.
+    Of two records for one volume, the copyset keeps the newer. A record begins with its version in big-endian order, so
+    that is the one whose bytes compare greater.
     """
 
     group: int
@@ -89,8 +90,8 @@ class Inventory(msgspec.Struct):
         facts: The version and the contents of each volume description that the MDS keeps here, by volume ID.
         key_records: The wrapped data key of each encrypted volume that has chunks here, by volume ID.
         fences: The epoch below which each volume's requests are rejected, or `DELETED`.
-        cuts: The version of each volume's latest snapshot command, and the highest sequence number that the MDS has
-            announced.
+        cuts: Two numbers for each volume ID. The first is the version of its latest *cut*, the message in which the MDS
+            lists the volume's snapshots. The second is the highest snapshot number that the MDS has confirmed.
         level: The cluster's feature level, as last seen by this server.
     """
 

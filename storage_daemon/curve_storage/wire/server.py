@@ -253,11 +253,13 @@ class ServerConnection(FrameConnection):
         - Above _MAX_REPLY_BYTES_PER_CONNECTION, the reply is always refused.
         """
         server = self.server
+        # Choose the tier. The bound may be too high, so measure before assigning the connection to the stricter one.
         limit = _HARD_MAX_REPLY_BYTES
         if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
             self._measure_unsent()
             if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
                 limit = MAX_REPLY_BYTES
+        # Only a connection in the first tier may close others.
         if limit == _HARD_MAX_REPLY_BYTES and server.has_more_pending_than(limit - size):
             # Clients that leave more replies unread than this one give way, or they could block all reads.
             for other in list(server._connections):
@@ -282,7 +284,8 @@ class ServerConnection(FrameConnection):
 
     def _measure_unsent(self) -> int:
         """Flush the replies, make `_pending_bound` exact, and return the bytes that are still unsent."""
-        # No reserved reply has been queued since the last measurement found nothing unsent.
+        # The bound is `_preparing_bytes` plus the replies that may be unsent: `release_reply` lowers only the former,
+        # and only a measurement lowers the bound. If the two are equal, no such reply remains.
         if self._pending_bound == self._preparing_bytes:
             return 0
         self.flush()

@@ -24,9 +24,11 @@ MAX_REMAINING_SECONDS: Final = 10 * LIFETIME
 READ: Final = Struct("<IIII")
 """The start of a TICKET_READ's meta, which the ticket follows: the offset, the length and two margins, in bytes.
 
-The offset counts from the start of the ticket's range. The margins are the lengths of the data directly before and
-after the read, whose checksums the reader needs. They too must lie within the ticket's range. All four are multiples of
-4 KiB, except for a length that no margin follows.
+The reader verifies data with checksums that each cover a fixed piece of an object. The *margins* are the rest of the
+first and of the last piece that it reads. Receiving their checksums instead of their data keeps a small read small.
+
+The offset counts from the start of the ticket's range, within which the margins must lie too. The offset and the
+margins are multiples of 4 KiB. So is the length, unless the second margin is 0.
 """
 MARGIN_CHECKSUMS: Final = Struct("<II")
 """The meta of the reply: the CRC32C of each margin. Both are 0 if the chunkserver does not know them."""
@@ -42,7 +44,8 @@ class Ticket:
 
     Attributes:
         epoch: With `generation`, identifies the issuer as the writer of the volume (see `ChunkMeta`).
-        next_seq: The lowest sequence number that the issuer's later mutations of this copyset can have.
+        next_seq: The lowest sequence number that the issuer's later mutations of this copyset can have. It tells the
+            chunkserver whether a discard came after the ticket, and so revokes it.
         expires: The cluster time at which the ticket expires, in seconds since the Unix epoch.
     """
 

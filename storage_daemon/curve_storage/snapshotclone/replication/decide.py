@@ -1,31 +1,35 @@
 """The decisions of the replication protocol. This module performs no I/O and reads no clock.
 
-The other site's state may be of any age, and an action may be interrupted anywhere. Three rules make that safe:
+A *point* is a recovery point: a snapshot of all volumes of the replication at one instant. The *primary* site takes
+points, and uploads the changes between two of them as an *offer*. The older of the two is the offer's *base*, which is
+None for a full copy. The *standby* applies the offer. Its volumes are *held*: they are attached to the replication, so
+that no node can write to them.
 
-1. A site deletes a point only when both sites have held a later one, so they always have a point in common. The only
+A point's ID consists of a *number*, its *author* (the `id` of the site that took it) and a random part. IDs sort in
+that order. The number is higher than those of all complete points that the author knew of, so newer points sort last.
+
+The sites communicate only by publishing a `State` in the backup store. The *peer* is the other site. A state has:
+
+    points          The site's complete points. Listing a point here acknowledges its offer.
+    head            The newest of `points`.
+    incomplete      A point that is newer than the head but lacks snapshots. Either a volume was lost, or the service
+                    stopped between receiving the point and taking them.
+    deleted_points  Points that the site once had, and from which its data continues.
+    preserved       Points whose content the site has kept in snapshots that only a user deletes.
+    last_number     The highest number that the site has given to a point.
+
+In a planned move, the primary is demoted and takes a *final point*. It sends that although it is now a standby too. The
+peer receives it and is promoted. A *forced* promotion does not wait for a final point. A *forced* demotion does not
+wait for the applications to stop. It preserves the writes that the peer lacks, so that they may be overwritten.
+
+The peer's state may be of any age, and an action may be interrupted anywhere. Three rules make that safe:
+
+1. A site deletes a point only when both sites have had a later one, so they always have a point in common. The only
    exception is a primary whose applications need the space, or whose volumes have all been deleted.
-2. A demotion ends with a point, so all that applications have written at a standby is in its newest point, its *head*.
-3. A standby lets its head be overwritten only if the other site lists that very point in `points` or `deleted_points`,
-   which shows that its data continues from there, or after a forced demotion has preserved it. A sender that was
-   restored to an earlier time does not know the point, and therefore overwrites nothing. The same holds for an
-   *incomplete point*, which is newer than the head but lacks snapshots: a volume was lost, or the service stopped
-   between receiving the point and taking them.
-
-A *point* is a recovery point: a snapshot of all volumes of the replication at one instant. The primary takes points and
-uploads the changes between two of them as an *offer*. The standby applies the offer, and acknowledges it by listing the
-point in its state. The sites communicate only through these states in the backup store. The *peer* is the other site.
-To *preserve* a point is to keep its content in snapshots that only a user deletes.
-
-The *author* of a point is the site that took it, and its *number* is higher than those of all complete points that the
-author knew of. An offer's *base* is the point that its changes apply to, and is None for a full copy. The volumes of a
-standby are *held*: they are attached to the replication, so that no node can write to them.
-
-A site's `State` has its complete `points`, the `deleted_points` that it once had, and `last_number`, the highest number
-that it has given to a point. Its `id` is chosen when the replication is created there, and is the author of its points.
-
-A planned move goes as follows. The primary is demoted, takes a *final point* and sends it although it is now a standby
-too. The other site receives it and is promoted. A *forced* promotion does not wait for a final point. A *forced*
-demotion does not wait for the applications to stop, and gives up the writes that the other site lacks.
+2. A demotion ends with a point, so all that applications have written at a standby is in its head.
+3. A standby accepts an offer only if its head and its incomplete point are *safe*. A point is safe if the standby has
+   preserved it, or if the peer lists it in `points` or `deleted_points`. A peer that was restored to an earlier time
+   does not list the point, and therefore overwrites nothing.
 """
 
 from __future__ import annotations
@@ -55,8 +59,8 @@ class Site:
         is_at_head: Its volumes are held, and equal its head.
         is_demotion_interrupted: A demotion has held its volumes and recorded at the MDS that they equal a new point,
             but has not taken the snapshots. Repeating `Demote` takes them.
-        has_lost_volume: Its incomplete point was complete once, and some of the snapshots are left. They are newer than
-            the head, to which a promotion reverts, so they must be preserved first.
+        has_lost_volume: A point has become incomplete by losing some of its snapshots, so the head has moved back to an
+            older point. A promotion reverts to the head, and must first preserve what is left of the newer point.
         is_empty: It has no volumes.
         is_due: The interval has passed.
         is_short_of_space: Its points take space that applications need.
@@ -202,7 +206,7 @@ def has_gone_backwards(earlier: State | None, later: State | None) -> bool:
     """
     if not (earlier and later and earlier.head and later.head):
         return False
-    # Points with the same number differ only in random parts, which say nothing about their age.
+    # Compare only the numbers, because the rest of an ID says nothing about the point's age.
     return earlier.id == later.id and (later.incomplete or later.head).number < earlier.head.number
 
 
@@ -239,10 +243,7 @@ def find_incoming(own: State, peer: State | None) -> Offer | None:
 def find_unique(site: Site, peer: State | None) -> PointId | None:
     """Return a recovery point of this standby that may have writes that exist nowhere else, or None.
 
-    Only its incomplete point and, after that, its newest complete one are considered.
-
-    A point is safe if this site has preserved it, or if the other site has it or names it as one that it has had (rule
-    3).
+    That is its incomplete point or, failing that, its head, if the point is not safe by rule 3.
     """
     safe = {None, *site.state.preserved, *((*peer.points, *peer.deleted_points) if peer else ())}
     return next((each for each in (site.state.incomplete, site.state.head) if each not in safe), None)
@@ -261,6 +262,7 @@ def _change_primary(site: Site, peer: State | None) -> Action | None:
 def _change_standby(site: Site, peer: State | None) -> Action | None:
     """Return a standby's next step towards its desired role, or None."""
     head = site.state.head
+    # Both cases need a new final point. `Demote` takes one even at a site that is a standby already.
     if site.is_demotion_interrupted or _needs_higher_number(site, peer):
         return Demote(_next_number(site, peer))
     if site.desired_role == "standby":
@@ -302,14 +304,15 @@ def _promote(site: Site, peer: State | None, head: PointId) -> Action:
 def _needs_higher_number(site: Site, peer: State | None) -> bool:
     """Return whether this standby must take its final point again, so that the other site accepts it.
 
-    This happens if both sites were primary and were demoted at once, the other one by force. The other site has then
-    preserved and given up its head, and should receive this site's. But a site accepts only a point with a higher
-    number than its own. If the number of this site's head is not higher, another demotion takes a point with the same
-    content and a new number.
+    For example, both sites were primary and were demoted at once, the peer by force. The peer has preserved its head,
+    number 9, and should now receive this site's head, number 7. But it accepts only numbers above 9. Another demotion
+    takes point 10, which has the same content as point 7.
     """
     head = site.state.head
+    # The case arises only if the peer is a standby that has given up its head by preserving it.
     if not (head and peer and peer.role == "standby" and peer.head in peer.preserved):
         return False
+    # The volumes still equal the head, so the new point will too. The peer lacks the head, and would refuse its number.
     return site.is_at_head and find_unique(site, peer) == head and not _is_newer(head, peer)
 
 

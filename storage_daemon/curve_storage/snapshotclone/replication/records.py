@@ -4,8 +4,9 @@ The record is in etcd, but not in the backups of the metadata. Each volume there
 a label, which a restore of the metadata recovers from the chunkservers. The labels are written before anything relies
 on a change. The backup store is never trusted with what a site is, or which volumes it may write to.
 
-A *point* is a snapshot of all volumes at one instant (see `decide`). A *member* is a volume's entry in the record. Its
-*key* is the name that the user gives it, and its *UID* identifies it at both sites.
+A *point* is a snapshot of all volumes at one instant (see `decide`). It is *incomplete* if some of those snapshots are
+missing. A *member* is a volume's entry in the record. Its *key* is the name that the user gives it, and its *UID*
+identifies it at both sites.
 
 A *forced* change of role does not wait for the other site or for the applications, and may lose writes. A request asks
 for it by quoting the current *force token*, which then changes, so that repeating the request forces nothing.
@@ -53,8 +54,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         term: Raised by each promotion, so that two primaries can tell which one was promoted last.
         turn: Raised when the role changes and when force is granted, which makes the force token invalid.
         is_forced: A forced promotion or demotion is pending.
-        preserved: The last two points that a forced change of role has given up. Their contents were kept in snapshots
-            that only a user deletes, so the volumes may be overwritten without losing anything.
+        preserved: The last two points whose content a change of role has kept in snapshots that only a user deletes.
+            Overwriting such a point loses nothing.
         pool: Like `directory`, `owner` and `labels`, a setting of the volumes that a standby creates.
     """
 
@@ -84,8 +85,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A local volume of a replication.
 
     Attributes:
-        is_listed: A request has named it since the last promotion, so it leaves when a request omits it. Other members
-            stay, because after a promotion the caller may list the volumes one by one, as their PVCs become bound.
+        is_listed: A request has named it since the last change of role. Only such a member leaves when a request omits
+            it. After a promotion, the caller can thus name the volumes one by one, as their PVCs become bound.
         has_left: It is no longer replicated, and is remembered until its points are deleted.
         is_retained: It has left at a standby, where it remains as an ordinary volume. The status lists it until a user
             deletes it.
@@ -133,12 +134,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shared_points(self) -> set[PointId]:
-        """The recovery points that the other site may have, and that are part of the history of this site's volumes.
+        """The points that this site's data continues from, and that the other site may have.
 
-        A standby lets its newest point be overwritten only if the sender has had that point too, which shows that the
-        sender's data continues from there. This site therefore keeps reporting these points to the other one after it
-        has deleted their snapshots. If they included a point whose writes the volumes here lack, the other site would
-        give up the only copy of those writes.
+        This site reports them even after deleting their snapshots. The report tells the other site: "My volumes include
+        the writes of this point, so you may overwrite your copy." The set must therefore never contain a point whose
+        writes the volumes here lack. The other site would give up the only copy of those writes.
         """
         return {*self.sent_points, *([self.last_point.id] if self.last_point else [])}
 
@@ -156,8 +156,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, sent_points=(*self.sent_points, point)[-_REMEMBERED_POINTS:])
 
     def with_preserved_point(self, point: PointId) -> Record:
-        # Two entries suffice, because overwriting a standby endangers only its newest complete point and a newer one
-        # that lacks some snapshots. The list is kept short because every volume's label has a copy of it.
+        # Two entries suffice, because `decide` asks about only two points of a standby: its newest complete one and its
+        # incomplete one. The list is kept short because every volume's label has a copy of it.
         return self.with_settings(preserved=(*self.settings.preserved[-1:], point))
 
     def with_settings(self, **changes: object) -> Record:
@@ -194,8 +194,8 @@ def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> 
             # Ignore a label that was copied from another volume.
             if member.volume_id == volume.id:
                 labels[settings.name].append((settings, member))
-    # A replication without volumes has no labels, so its stored record is all that there is. Any other stored record
-    # may be outdated, and is dropped unless some label names the replication.
+    # The labels take precedence, because a stored record may be outdated. Only a replication without active members
+    # has no labels to rely on, so only its stored record is kept as it is.
     records = {name: replace(each, new_path="") for name, each in stored.items() if not each.active}
     for name, found in labels.items():
         newest = max((settings for settings, _ in found), key=lambda each: (each.created_ms, each.version))
@@ -283,9 +283,13 @@ def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Memb
     if listed:
         present = {(each.key, each.volume_id): each for each in record.active.values()}
         keys = {each.key for each in listed}
-        # First mark as having left all members that this request may displace: those that an earlier request has
-        # listed, and those whose key it uses. The loop then lists the request's volumes, whose entries override the
-        # former in `with_members`. A volume that keeps its key keeps its old entry, and thus its UID.
+        # An active member's fate depends on what the request says about its key:
+        #
+        #     the key, with the same volume   It stays, and keeps its UID.
+        #     the key, with another volume    It leaves, and a new member takes the key.
+        #     nothing                         It leaves if `is_listed`, and otherwise stays.
+        #
+        # The next line marks all that may leave. The loop adds the request's volumes, and the later entry wins.
         changed = [replace(each, has_left=True) for each in present.values() if each.is_listed or each.key in keys]
         for new in listed:
             old = present.get((new.key, new.volume_id), new)

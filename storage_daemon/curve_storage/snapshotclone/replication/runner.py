@@ -178,7 +178,8 @@ class Runner:
         # Once the published state has expired, it counts as missing, so that `decide` publishes it again.
         lifetime = _REPEAT_SECONDS if self._offer or (self.peer and self.peer.offer) else _REPUBLISH_SECONDS
         published = self._published if self._since(self._published_at) < lifetime else None
-        # The text of an error may differ in each attempt, which is no reason to write the state.
+        # While a problem lasts, keep the text that was published for it. The text of an error may differ in each
+        # attempt, and each change would make `decide` publish again.
         problem = self.problem and ((published.problem if published else "") or self.problem)
         return decide.Site(
             state=State(
@@ -425,10 +426,10 @@ class Runner:
             if self.peer != known:
                 return
         await local.return_to(local.points[point])
-        # An interrupted receive may have asked the MDS for the snapshots of a newer point, and that request may have
-        # completed only now. The peer would take that point as received, so return and let `decide` promote from it.
-        # Checking once is enough: the MDS takes such snapshots only while the volumes are marked with their point, and
-        # `return_to` has marked them with this one.
+        # Start over if a newer point has appeared, so that `decide` promotes from that one. An interrupted receive may
+        # have requested its snapshots, which the MDS has taken only now. The peer would think that the volumes here
+        # have its writes. No such point can appear after this check: the MDS takes the snapshots only while the volumes
+        # are marked with their point, and `return_to` has changed the marks.
         await local.observe()
         if max(local.points, default=None) != point:
             return
@@ -436,8 +437,8 @@ class Runner:
         await local.retire_others(local.points[point].snapshots)
         # The writes of any later point are no longer in the volumes, so the record must stop naming such points.
         record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms))
-        # The other site may fall back to this point if it loses a later one. It then accepts new changes only if this
-        # site's state still names the point, even after deleting it.
+        # A peer accepts an offer only if this site's state names the peer's head. This point becomes that head if the
+        # peer loses a later one. `sent_points` keeps it named after its deletion, so it is added even if not sent.
         record = record.with_sent_point(point)
         await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
         # This makes the new primary's first point due at once.
@@ -465,9 +466,11 @@ class Runner:
         # for the other. The uploads are then left alone, because it is unknown which of them the peer needs.
         if not isinstance(self._read_error, UNREADABLE):
             self._check_store()
-            # Deleting comes first, because it makes room in a full store. Keep only the objects of what is to be sent
-            # next, even if their upload was interrupted. `decide` leaves an offer out of `state` while it needs a
-            # repair, so put it back for this question, or it could be deleted instead of repaired.
+            # Delete first, because that makes room in a full store. Keep only the objects of `send`, which is what the
+            # peer needs next. Their upload may have been interrupted.
+            #
+            # `self._offer` is the last finished upload. `state.offer` is the same, or None if it is not to be
+            # announced, as during a repair. Such an upload is still needed, so `send` is derived from `self._offer`.
             send = decide.find_outgoing(replace(state, offer=self._offer), self.peer)
             if send is None or (self._offer and (send.point, send.base) != (self._offer.point, self._offer.base)):
                 self._offer = None
@@ -479,12 +482,13 @@ class Runner:
         try:
             await self.bucket.publish(state)
         except NoSpace:
-            # The other site's offer may be what fills the store, and that site deletes it only after this state has
-            # acknowledged it. To break the deadlock, delete the offer's objects here if it has been received. If it has
-            # not, pretend that the state was published, so that `decide` goes on to receive it.
+            # The peer's offer may be what fills the store. The peer deletes it only after reading the acknowledgement,
+            # for which there is no room. This attempt fails in any case, but prepares the next ones to get out of that.
             if self.peer and self.peer.offer and self.peer.offer.point in state.points:
+                # The offer has been received, so delete it on the peer's behalf.
                 await self.bucket.delete_received(self.peer.offer.id)
             elif decide.find_incoming(state, self.peer):
+                # `decide` receives only after publishing. Count the state as published, so that it receives next.
                 self._published, self._published_at = state, self._clock.monotonic()
             raise
         self._published, self._published_at = state, self._clock.monotonic()

@@ -1,21 +1,11 @@
 """Describe a replication to clients. This module performs no I/O.
 
-The status has a *phase* and a message that tells the user what to do. The terms are those of `decide`:
+The status has a *phase* and a message that tells the user what to do. It is derived from two states: `own`, which this
+site publishes, and `peer`, which the other site does. `peer` is None until it has been read. `site` adds what the user
+has asked for, such as `desired_role`, and `runner.local` has the volumes and snapshots.
 
-- A *point* is a snapshot of all volumes at one instant. A site's *head* is its newest complete point, and an
-  *incomplete* one is newer but lacks snapshots. The *last point* is the newest that has reached the standby.
-- An *offer* is a point that has been uploaded for the *peer*, which is the other site.
-- A demotion ends with a *final point*, for which a promotion without force waits.
-- A volume is *held* while it is attached to the replication, so that no node can use it.
-- `term` counts promotions, so the primary with the higher one was promoted last.
-
-The `runner` carries out one replication at this site. `runner.local` has its volumes and snapshots, and `local.record`
-is what it stores in etcd, with a *member* for each volume. `site` is the input of `decide`. Its `state` (here `own`) is
-what this site tells the other, and `peer` is the same from the other site, or None until that has been read.
-
-`own.role` is the present role, and `site.desired_role` the one that a user has asked for. `site.is_forced` is set only
-while a forced change is pending. It ends, for a demotion, when the points that the other site lacks are *preserved*:
-kept in *diverged* snapshots that only a user deletes.
+A *point* is a snapshot of all volumes at one instant. A site's *head* is its newest complete point. An *offer* is a
+point that has been uploaded for the other site. `decide` explains the protocol.
 """
 
 from __future__ import annotations
@@ -42,7 +32,8 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     last = record.last_point
     settings = record.settings
     phase, message = _find_phase(runner, site)
-    # A site is reported as primary only once nodes can attach its volumes, which is the last step of a promotion.
+    # A promotion ends by releasing the volumes, which the replication *holds* at a standby so that no node uses them.
+    # Until then, the site is still reported as a standby.
     is_releasing = site.is_held and site.desired_role == "primary"
     # The primary decides how often points are taken, so a standby reports the interval of the primary.
     interval_source = peer if peer and (own.role, peer.role) == ("standby", "primary") else own
@@ -62,6 +53,7 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
         peer_cluster_id=runner.bucket.peer,
         peer_role=_ROLES[peer.role] if peer else pb.ROLE_UNSPECIFIED,
     )
+    # `last` is the newest point that has reached the standby. A primary's head may be newer.
     if last:
         point = status.last_point
         point.snapshot = local.snapshot_name(last.id)
@@ -71,10 +63,11 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
     snapshots = local.points[last.id].snapshots if last and last.id in local.points else {}
     sn_by_volume = {each.volume_id: each.sn for each in snapshots.values()}
     in_newest_point = local.points[own.head].snapshots if own.head else {}
+    # A member is a volume's entry in the replication. The user knows it by `key`, both sites by `uid`, and this
+    # cluster by `volume_id`. It is *active* until it `has_left`, which means that it is no longer replicated.
     for member in sorted(record.members, key=lambda each: each.key):
-        # A standby omits volumes that are not in its head, such as one whose first copy is incomplete. A volume that
-        # the primary has stopped replicating is *retained* at the standby until it is deleted, and is listed
-        # separately.
+        # A standby omits volumes that are not in its head, such as one whose first copy is incomplete. It lists those
+        # that have left as *retained*, until a user deletes them.
         is_listed = not member.has_left and (own.role == "primary" or member.uid in in_newest_point)
         if (volume := local.volumes.get(member.volume_id)) is not None and (is_listed or member.is_retained):
             entries = status.volumes if is_listed else status.retained
@@ -131,8 +124,10 @@ def _find_phase(runner: Runner, site: decide.Site) -> _Phase:
             pb.PHASE_SEEDING,
             f"the next point of all volumes waits for a full copy of {keys}; {done} are transferred",
         )
+    # A full copy is an offer of a volume's whole content instead of its changes.
     if own.offer and any(each.is_full for each in own.offer.volumes):
         return pb.PHASE_SEEDING, "waiting for the standby to receive a full copy"
+    # An incomplete point lacks some of its snapshots.
     if own.incomplete and not own.head:
         return pb.PHASE_SEEDING, "this site has no complete point, and cannot be promoted until a full copy arrives"
     phase = pb.PHASE_REPLICATING if runner.local.record.last_point else pb.PHASE_SEEDING
@@ -153,17 +148,18 @@ def _find_conflict(runner: Runner, site: decide.Site) -> _Phase | None:
     """Return the phase if both sites may have writes of their own, which only a forced demotion resolves."""
     own = site.state
     peer = runner.peer
+    # `is_forced` means that a forced change of role is pending, which is the remedy already.
     if peer is None or site.is_forced:
         return None
-    # With equal terms neither primary outranks the other, so both report the conflict.
+    # `term` counts promotions. With equal terms neither primary outranks the other, so both report the conflict.
     is_superseded = peer.role == "primary" and peer.term >= own.term
     if is_superseded and own.role == site.desired_role == "primary":
         return pb.PHASE_SUPERSEDED, (
             "the other site is primary too, so nothing is replicated. Stop the applications at the site whose writes "
             "you give up, and demote it with --force"
         )
-    # This standby should follow the other site, which is the newer primary or offers a point. It refuses to, because
-    # its own newest point is *unique*: the other site has never had it, and it is not preserved.
+    # A standby should follow a peer that has superseded it or offers a newer point (`find_incoming`). It refuses while
+    # it has a point whose writes may exist nowhere else (`find_unique`).
     if own.role == "standby" and (is_superseded or decide.find_incoming(own, peer)) and decide.find_unique(site, peer):
         return pb.PHASE_FAILING, (
             "the volumes may have writes that the other site lacks. To keep those in snapshots and follow the other "
@@ -193,8 +189,9 @@ def _find_role_change(runner: Runner, site: decide.Site) -> _Phase | None:
         used = ", ".join(each.path for each in local.volumes.values() if each.id in active and is_in_use(each))
         return pb.PHASE_DEMOTING, used and f"waiting until no node uses {used}. Stop the applications"
     last = local.record.last_point
-    # The head is the final point that this site took. The demotion is over once the other site has received that point,
-    # which makes it the last point, or once force has preserved it and given it up.
+    # This site is a standby. If it took its head itself (`author`), that is the *final point* of its demotion. The
+    # demotion is over once that point is safe: either the other site has received it, which makes it `last`, or a
+    # forced demotion has `preserved` it in diverged snapshots.
     if own.head and own.head.author == own.id and own.head not in (*own.preserved, last.id if last else None):
         return pb.PHASE_DEMOTING, "waiting for the other site to receive the final point"
     return None

@@ -101,6 +101,7 @@ class Transfer:
         async def send_volume(uid: str, snapshot: Snapshot) -> OfferedVolume:
             if snapshot.encrypted:
                 check_keyring(local.context, snapshot.volume_path)
+            # The label of a point's snapshots records the UID and the key that each volume had at the time.
             _, key = point.label.volumes[snapshot.volume_id]
             member = local.record.active.get(uid)
             # `base_sn` is the number of the snapshot to compare with, or 0 for a full copy. Snapshots can be compared
@@ -109,8 +110,12 @@ class Transfer:
             base_sn = bases[uid].sn if uid in bases and bases[uid].volume_id == snapshot.volume_id else 0
             if not base_sn:
                 self.full_keys.append(key)
-            # A repair starts at the damaged object, because the receiver has read the earlier ones. `start` is None if
-            # this volume needs none. `intact` lists the objects that are not uploaded again.
+            # There are three cases. A repair starts at the damaged object, because the receiver has read all before it.
+            #
+            #     case             start            uploaded
+            #     no damage here   None             the objects that the store lacks
+            #     first repair     damaged object   that object, and the later ones that the store lacks
+            #     further repair   damaged object   that object, and all later ones
             start = damage.offset if damage and damage.uid == uid and damage.offset < snapshot.size else None
             if start is not None:
                 stored.pop(format.changes_name(offer_id, uid, start), None)
@@ -142,7 +147,7 @@ class Transfer:
     async def _upload(
         self, offer_id: str, uid: str, snapshot: Snapshot, base_sn: int, start: int, stored: Mapping[str, int]
     ) -> bool:
-        """Upload a volume's changes from offset `start` on, and return whether it has any."""
+        """Upload a volume's changes from offset `start` on, except those `stored`, and return whether it has any."""
 
         async def upload(batch: blocks.Batch) -> None:
             name = format.changes_name(offer_id, uid, batch.start)
@@ -161,7 +166,8 @@ class Transfer:
             aclosing(reader.chunks(base_sn, start)) as changes,
         ):
             async for batch in blocks.divide(reader, changes, start):
-                # A batch ends early only when it is full, so an empty one at offset 0 means that nothing has changed.
+                # A batch extends to the end of the volume unless it fills up. An empty one at offset 0 therefore covers
+                # the whole volume, and nothing has changed.
                 if not (batch.start or batch.written or batch.discarded):
                     return False
                 window.append(batch)
@@ -195,7 +201,8 @@ class Transfer:
         await local.save(replace(local.record, description=description).with_members(*members))
         # The other site's clock may be ahead, which must not give the point a negative age.
         taken_ms = min(offer.taken_ms, int(local.context.clock.wall() * 1000))
-        # With `is_held`, the MDS takes the snapshots only if all volumes are still marked as being at this point.
+        # `is_held` says that the volumes are attached to the replication, and so have marks. The MDS then takes the
+        # snapshots only if all marks still name this point.
         await local.take_point(offer.point, taken_ms, members, is_held=True)
         # Now the volumes that the primary no longer sends can leave the replication.
         await local.retire_others(uids)
@@ -205,11 +212,17 @@ class Transfer:
         local = self._local
         if local.content(member) == AtPoint(offer.point):
             return
-        # A full copy replaces old data as it advances. If it emptied the volume first, a failover would have to write
-        # all of the last point again, for which there may be neither time nor room. Only a full copy without objects,
-        # which stands for an empty volume, is applied by emptying it.
+        # There are three ways to apply an offer:
+        #
+        #     changes since a base        Revert the volume to `base`, and write the changes.
+        #     full copy over old data     Overwrite the old data as the copy advances (`is_replacing`).
+        #     full copy, if the copy or   Empty the volume, by reverting it to a `base` of None, and write the copy.
+        #     the volume is empty
+        #
+        # Old data is not emptied first because a failover in mid-copy reverts the volume to its last point. It would
+        # have to write all of that point again, for which there may be neither time nor room.
         is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
-        # Unless an earlier attempt can be continued, first give the volume the content to which the changes apply.
+        # An earlier attempt that has made progress has prepared the volume already.
         if (offset := local.find_progress(member, offer.id)) is None:
             if not is_replacing:
                 async with self._bucket.store.hold_slot(self._state):

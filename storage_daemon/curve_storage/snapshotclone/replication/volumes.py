@@ -15,13 +15,14 @@ that names the previous one, and fences that one's writes. The recorded content 
 because a restore of the metadata recovers the volumes' records from the chunkservers.
 
 A *member* is a volume's entry in the replication's record. Its UID identifies it at both sites, and its *key* is the
-name that the user gave it, such as that of its PVC. A volume is *held* while it is attached to the replication instead
-of a node, as all volumes of a standby are. *Diverged* snapshots keep the writes that a forced demotion has given up.
+name that the user gave it. A volume is *held* while it is attached to the replication, as all those of a standby are.
 
-A member is *active* until it has *left*, which means that its volume is no longer replicated. At a standby, such a
-volume is *retained*: it becomes an ordinary volume, and the status lists it until a user deletes it. An *offer* is the
-upload in which the other site sends a point, through a backup *store* that is not trusted. Requests to the MDS are not
-fenced by the election, so `confirm_leadership` before one stops a deposed instance.
+    active     The member's volume is being replicated.
+    left       It is no longer replicated.
+    retained   It has left at a standby. It is now an ordinary volume, which the status lists until a user deletes it.
+
+An *offer* is the upload in which the other site sends a point, through a backup store that is not trusted. The MDS does
+not check which instance leads, so `confirm_leadership` before a request is what stops a deposed one.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ from curve_storage.units import CHUNK_SIZE
 SITE_LABEL = "snapshotclone.replication-site"
 """The label of the snapshots that a replication deletes itself. Its value is the ID of the site."""
 DIVERGED_LABEL = "snapshotclone.diverged"
+"""The label of *diverged* snapshots, which keep the writes that a forced change of role has given up."""
 _SPACE_CHECK_SECONDS = 2.0
 _REVERTED_CHUNKS = 16384
 """The number of chunks whose bitmaps are in memory while a volume is reverted."""
@@ -181,14 +183,16 @@ class LocalVolumes:
     def _find_incomplete(self, points: Sequence[Point]) -> Point | None:
         """Return the standby's newest point if snapshots of it are missing. `self.points` must be up to date."""
         found = {each.label.id: each for each in points}
+        # A point can lack all its snapshots, as when the service stopped between receiving it and taking them. Only
+        # the marks of the volumes reveal such a point, so it is represented by a placeholder without snapshots.
         contents = set(map(self.content, self.record.active.values()))
         if len(contents) == 1 and isinstance(content := contents.pop(), AtPoint):
             received = content.point
-            # All volumes equal this point, so its data exists even if it has no snapshots, for example because the
-            # service stopped just before taking them. Its exact time is then unknown.
+            # Its time was not recorded, so the placeholder borrows the last one that is known.
             last = self.record.last_point
             label = PointLabel(received, last.taken_ms if last else self.record.settings.created_ms, {})
             found.setdefault(received, Point(label, {}))
+        # IDs sort by the points' numbers, so the greatest is the newest.
         return found[max(found)] if found and max(found) not in self.points else None
 
     async def synchronize(self) -> None:
@@ -310,8 +314,8 @@ class LocalVolumes:
 
         With `is_held`, the MDS checks that the volumes are marked as containing that point.
         """
-        # The new point supersedes an incomplete one. The module `decide` lets a standby be overwritten only if the
-        # other site has had that point too, or if it has been preserved, so deleting it loses no writes.
+        # Delete the incomplete point, if any. That loses no writes: a standby receives a new point only if the other
+        # site has had the incomplete one too, or if diverged snapshots keep its content.
         await self.delete_points(self.all_points.keys() - self.points.keys())
         label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
@@ -565,14 +569,12 @@ class LocalVolumes:
         await self.synchronize()
 
     def is_demotion_interrupted(self) -> bool:
-        """Return whether a demotion has marked the volumes as a new recovery point, but has not taken its snapshots.
-
-        That is so if every volume is marked with a point that this site has numbered itself, and the newest of those
-        marks is newer than every point with snapshots. A point that was complete and has lost only some snapshots does
-        not count, because taking it again would hide the loss of a volume.
-        """
+        """Return whether a demotion has marked the volumes as a new recovery point, but has not taken its snapshots."""
         contents = [self.content(each) for each in self.record.active.values()]
         points = [each.point for each in contents if isinstance(each, AtPoint)]
+        # A demotion marks every volume with a point of which this site is the author. A received point has another.
         own = [each for each in points if each.author == self.record.settings.id]
+        # The newest such mark must be newer than every point that was taken. One remaining snapshot suffices to count
+        # as taken, because taking that point again would hide the loss of a volume.
         taken = [key for key, point in self.all_points.items() if point.snapshots]
         return bool(own) and len(own) == len(contents) and all(each < max(own) for each in taken)

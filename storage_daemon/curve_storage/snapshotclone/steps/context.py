@@ -92,8 +92,9 @@ class TermContext:
         self.term = term
         self.verifications = Verifications(table)
         self.transfers = TransferSlots(config.parallel_chunks)
-        # A backup whose request fails moves to a spare slot, which frees its own. If it is still failing when it begins
-        # its next turn, it queues for the retry slot. Failing backups therefore leave slots to the others.
+        # Failing backups must leave the MAX_UPLOADS normal slots to healthy ones, but still need a slot for their
+        # buffers. A backup that fails during its turn moves to a spare slot. If none is free, it stays where it is.
+        # Backups that are failing when their turn begins share the one retry slot, and take no normal one.
         self.uploads = Slots(MAX_UPLOADS, spare=2, retry=1)
         self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
         self.fetches = TransferSlots(MAX_FETCHES)
@@ -232,6 +233,8 @@ class TaskRun:
                     raise
                 self.waiting = TaskError.of(error)
                 if self._leave_turn is not None:
+                    # Move to a spare slot if one is free. The turn goes on, and in either case occupies a slot that
+                    # another backup may need. So if any is waiting, end the turn in time by raising the error.
                     self._leave_turn()
                     if self.context.uploads.queued and clock.monotonic() >= turn_ends:
                         raise
@@ -243,7 +246,10 @@ class TaskRun:
 
     @asynccontextmanager
     async def upload_turn(self) -> AsyncIterator[None]:
-        """Hold one of the MAX_UPLOADS slots. A backup that is waiting after an error gives up its slot if it can."""
+        """Hold an upload slot for one turn: the retry slot if the backup is `waiting` after an error, or a normal one.
+
+        During the turn, `_leave_turn` is the function that tries to exchange a normal slot for a spare one.
+        """
         async with self.context.uploads.hold(lambda: self.waiting is not None) as self._leave_turn:
             try:
                 yield

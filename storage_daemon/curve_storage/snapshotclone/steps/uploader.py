@@ -3,10 +3,13 @@
 A source is read only where its identity has changed, and what was read is uploaded only where its hash has changed.
 The same code serves volumes and directories, which differ only in how they divide a snapshot into pages and pieces.
 
-A *piece* is a unit of content, and its *digest* is its SHA-256. A *page* is a group of pieces, whose list (its
-*listing*) is stored like a piece. Stored pieces are concatenated into objects called *packs*. The *identity* of a piece
-or page of the source is known without reading it, and changes whenever its content may have changed. A stored *hint*
-ties an identity to a digest, and begins with a short *lookup* value by which it is found. See `store.format`.
+A *piece* is a unit of content. A *page* is a group of pieces, whose list (its *listing*) is stored like a piece. Stored
+pieces are concatenated into objects called *packs*. Four values serve to recognize a piece or page:
+
+    digest     The SHA-256 of its content, which requires reading it.
+    identity   Known at the source without reading. It changes whenever the content may have changed.
+    hint       Stored in a backup. It records that an identity had a certain digest.
+    lookup     The key by which a hint is found. `lookup_of` derives it from an identity, and `lookup_in` from a hint.
 
 The *parent* is the earlier backup whose packs this one shares. A *checkpoint* is an index of what has been uploaded so
 far, from which a later attempt continues. Work is avoided at three levels:
@@ -169,11 +172,12 @@ class Uploader:
         self._series = format.series_of(run.task.id)
         self._unusable = unusable
         self._take_turn = take_turn
-        # A pack's ID contains the ID of the attempt that wrote it, which in turn begins with part of the backup's ID.
-        # Each attempt has its own encryption key, so the index also needs the keys of the packs that it may share.
+        # Each attempt has an ID, which is part of the IDs of the packs that it writes.
         self._attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
+        # Each attempt also has its own key. The index needs those of earlier attempts too, to share their packs.
         keys = parent.keys | checkpoint.keys | {self._attempt: secrets.token_bytes(KEY_BYTES)}
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
+        # The header names a key only if the backup is encrypted.
         self._cipher = Cipher(keys[self._attempt], encrypts=bool(checkpoint.header.key))
         self._earlier = {format.lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
         """The pages that may be shared whole, by the lookup value of their hint."""

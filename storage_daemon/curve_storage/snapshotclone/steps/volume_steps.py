@@ -189,6 +189,7 @@ async def fill_from_snapshot(run: TaskRun) -> None:
     """Write the data of the task's snapshot to the staged volume."""
 
     async def move(index: int) -> None:
+        # `run.transfer` calls this for each chunk, after the block below has set `reader`, `chunks` and `volume`.
         await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
 
     async with await run.open_snapshot() as reader:
@@ -209,9 +210,11 @@ async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:
 async def _open_staged(run: TaskRun) -> AsyncIterator[BlockVolume]:
     """Open the staged volume. Write to it only within `TaskRun.transfer`.
 
-    A deposed instance can still attach the volume here, even after its successor. But `transfer` first saves the task,
-    which succeeds only while this instance leads. If it gets to write, it has therefore attached the volume before any
-    successor, whose own attachment fences those writes. A successor that a late attachment fences attaches again.
+    That rule keeps a deposed instance from overwriting its successor's data. Each attachment fences the earlier ones,
+    and `transfer` begins by saving the task, which only the leader can do. There are two cases:
+
+    - The deposed instance attached first. The successor's attachment fences its writes.
+    - It attached after the successor. It then cannot save the task, and writes nothing. The successor attaches again.
     """
     epoch = await _take_over(run, "writer")
     try:
@@ -262,8 +265,8 @@ async def publish(run: TaskRun) -> None:
     namespace = run.context.mds.namespace
     by_id = mds_pb2.VolumeRef(id=run.task.volume_id)
     volume = await run.context.get_volume(by_id)
-    # Otherwise an earlier attempt has renamed the volume already. If somebody has moved the staged volume to the trash,
-    # `original_path` matches, and the requests below fail the task with NotFound.
+    # Skip this if an earlier attempt has renamed the volume already. A staged volume that somebody has moved to the
+    # trash is not skipped: its `original_path` matches, and the requests below fail the task with NotFound.
     if staged.path in (volume.path, volume.original_path):
         await _fence_and_release(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)

@@ -7,9 +7,12 @@ A backup's task has the ID of the backup. A backup is *changing* while its task 
 has failed, or is being deleted or has just been. The *tag* of a name is a short hash that is part of the backup's ID,
 and so is known even if the description is unreadable.
 
-`repository.known` caches what has been read from the store: the descriptions (`headers`), and the *refusals*, which are
-the errors of indexes that are intact but need a missing key or a newer version. The error of a damaged index is not
-cached. Both kinds of backups are *unreadable*. A *verification* is the stored result of checking a backup's data.
+A *verification* is the stored result of checking a backup's data. `repository.known` caches the results of reading
+indexes. A backup is *unreadable* in the last two of these cases:
+
+    readable   The description is cached in `headers`.
+    refused    The index is intact, but needs a missing key or a newer version. The error is cached in `refusals`.
+    damaged    The index is corrupt. Nothing is cached.
 """
 
 from __future__ import annotations
@@ -132,13 +135,15 @@ class Catalog:
             may_have_name = bool(tag and not header.name and format.with_tag([header.id], tag))
             return (may_have_name or name in ("", header.name)) and wanted(header)
 
-        # A backup that finishes during the listing may be missing from it, and is no longer changing afterwards. It is
-        # found because the tasks that were changing before the listing are consulted too.
+        # Changing backups are described from their tasks, and all others from the store. Tasks start and end during
+        # the listing, so the changing ones are determined three times. This first time catches a backup that finishes
+        # meanwhile: the store's list may lack it, and it is no longer changing afterwards.
         before = self._list_changing()
         repository = self._context.repository
         limit = limit or BACKUPS_PER_PAGE
 
         async def read() -> Stored:
+            # The second time only avoids reading the indexes of changing backups.
             ids = await repository.list_ids(series, name) - self._list_changing()
             return await self._read_stored([key for key in ids if key > after], matches, limit)
 
@@ -146,6 +151,7 @@ class Catalog:
         # A full page ends at its last stored backup. Tasks with later IDs belong to the next page.
         last = max(stored) if len(stored) >= limit else None
         found = {key: _describe_stored(key, each) async for key, each in cooperatively(stored.items())}
+        # The third time adds the tasks that have started meanwhile. A task overrides what the store has said.
         for task_id in (before | self._list_changing()) & self._context.table.tasks.keys():
             task = self._runner.get(task_id)
             is_on_page = after < task_id and (last is None or task_id <= last)
@@ -182,11 +188,11 @@ class Catalog:
         newest = _NewestOfEachKind(verified)
         for key, task in tasks.items():
             newest.consider(key, task)
-        # The candidates are the backups that were just read, those with a verification result, and two per series. A
-        # damaged index is not cached, so it appears only in `fresh`.
+        # Besides the tasks, only a few backups can be the newest of their kind. These are the ones just read, which
+        # include all with a damaged index, the verified ones, and those that the loop adds.
         keys = [*fresh, *verified]
         for series in known.by_series:
-            # Of the unverified and of the unreadable backups, one each is enough.
+            # Add the series' newest unverified backup, and any one of its refused backups, whose times are unknown.
             unverified = (each.id for each in known.newest_first(series) if each.id not in verified)
             for ids in (unverified, known.refused_in(series)):
                 keys += islice((key for key in ids if key not in tasks), 1)

@@ -245,6 +245,8 @@ class Manager:
         async with self.context.lock("instant restores"):
             running = {task.id for task in self.runner.list_tasks() if not task.ended}
             for volume in (await self.context.mds.restores.List(mds_pb2.Empty())).entries:
+                # Tasks start and end during the request. `running` covers one that has ended since, whose volume may
+                # still be listed. `get_run` covers one that has started since.
                 if (task_id := volume.restore.task) not in running and self.runner.get_run(task_id) is None:
                     source = BackupHeader(id=volume.restore.backup)
                     target = TargetVolume(path=volume.path)
@@ -264,12 +266,12 @@ class Manager:
         """Clone a volume, and return once the clone is usable or the task has turned into a full copy.
 
         The task becomes a copy if the MDS refuses to let the clone share its source's data, for example because the
-        source's disks lack the space. Otherwise it ends as soon as the clone exists. The user may then ask to *flatten*
-        the clone, that is, to make it independent of its source. That reopens the task, so `flatten` also shows that
-        the clone exists.
+        source's disks lack the space. Otherwise it ends as soon as the clone exists.
         """
         source, _ = await self._describe_source(volume, 0)
         task = await self._create_volume(Task(id="", kind="clone", source=source, target=target, user=user))
+        # Between two polls, the task may end and be reopened by a request to flatten the clone (to make it independent
+        # of its source). `flatten` therefore counts as having ended.
         return await self._wait_until(task.id, lambda task: task.kind == "copy" or task.flatten or task.ended)
 
     async def cancel(self, task_id: str) -> Task:
@@ -332,9 +334,9 @@ class Manager:
                 where=target.path,
                 todo=f"Ask for at least {format_size(task.source.size)}",
             )
-        # The volume is built in STAGING_DIRECTORY and then renamed. A restore of the MDS's metadata can undo the rename
-        # after the volume has come into use. The task notices such a restore by a change of `restored_ms`, and then
-        # neither overwrites nor deletes the volume. Quota directories are not in that metadata, and need no such check.
+        # `restored_ms` is the time at which the MDS's metadata was last recovered from a backup. The task records it to
+        # notice a later recovery. That could move its finished volume, already in use, back to STAGING_DIRECTORY, where
+        # the task must then neither overwrite nor delete it.
         async with self.context.lock(target.path):
             started = await self._find_earlier(task, self._find_volume_id) or await self._submit(
                 replace(task, restored_ms=await get_restore_time(self.context))
@@ -363,10 +365,10 @@ class Manager:
         path = task.target.path
         earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
         present = await find_id(path)
-        # `replaces` is the ID of a volume that the task will move to the trash to take its path, or 0. The path is free
-        # if only that volume has it, or nothing does and `replaces` is 0.
+        # `occupied` means that the task cannot have the path. The first reason is that the path does not hold what the
+        # request expects. It expects nothing (0), or else the volume that it `replaces`, which must still be there.
         occupied = present != task.target.replaces
-        # An unfinished task occupies the path too, although its volume may not have appeared there yet.
+        # The second reason is an unfinished task for the same path, even if its volume has not appeared there yet.
         for other in earlier:
             if other.instant and other.volume_id not in (0, present):
                 # Its volume was renamed or deleted, which frees the path.

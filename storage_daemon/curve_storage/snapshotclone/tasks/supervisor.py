@@ -277,18 +277,23 @@ class Supervisor:
 
 def _is_in_the_way(directory: DirectorySpace, quota: int, *, is_full: bool) -> bool:
     """Return whether a backup's snapshot can cost a quota directory its writes. That of an idle one cannot."""
-    # The directory's files refer to readable data (`live`), overwritten data (`hidden`) and deleted data (`trash`,
-    # `unlinked`). Of these bytes, `shared` are also in snapshots or clones, and `borrowed` belong to the directory that
-    # this one was cloned from. Any further bytes must have been written since the snapshot.
+    # The directory's files refer to four kinds of bytes: readable (`live`), overwritten (`hidden`), in the `trash`, and
+    # deleted (`unlinked`). Of these, `shared` bytes are also in snapshots or clones, and `borrowed` ones belong to the
+    # directory that this one was cloned from. Any further bytes must have been written since the snapshot.
     usage = directory.usage
     in_snapshots = usage.shared + usage.borrowed
     is_written = usage.live + usage.hidden + usage.trash + usage.unlinked > in_snapshots
     if is_full:
-        # On a full store, any file data that only snapshots keep is worth freeing.
+        # On a full store, any file data that only snapshots keep is worth freeing. `held_bytes` is that data plus
+        # `snapshot_metadata`.
         return is_written or bool(usage.held_bytes > usage.snapshot_metadata)
-    # Predict whether the metaservers will refuse its writes, by their own measure: its readable data, the data that
-    # only snapshots keep (`held`), and the overwritten or deleted data that snapshots keep from being freed.
-    # `refused` means that they already do.
+    # Predict whether the metaservers will refuse its writes (`refused` means that they already do). They add up:
+    #
+    #     live - borrowed   The readable data, less what is charged to the source of the clone.
+    #     held              The data that only snapshots refer to, without their metadata.
+    #     min(...)          The overwritten data and trash that cannot be freed, which is at most what snapshots have.
+    #
+    # `unlinked` data is collected soon, and then counts as `held` if a snapshot refers to it.
     kept = usage.live - usage.borrowed + usage.held + min(usage.hidden + usage.trash, in_snapshots)
     return is_written and (directory.refused or 0 < quota < kept)
 

@@ -25,6 +25,7 @@ def find_recorded_device(state: VolumeState, file: Path) -> loop.LoopDevice | No
     numbers restart after a reboot.
     """
     device = loop.find_binding(state.loop_number, state.loop_sequence)
+    # If the device was created in a mount namespace that is gone, the kernel shows only the path within the FUSE mount.
     return device if device is not None and device.backing in (str(file), f"/{file.name}") else None
 
 
@@ -32,8 +33,7 @@ async def search_loop_device(file: Path, mounted: Mount, state: VolumeState) -> 
     """Return the loop device that is bound to `file` on the FUSE mount `mounted`, or None.
 
     Raises:
-        Unavailable: The device that `state` names does not answer, and the kernel has no sequence number to tell
-            whether it is still the volume's.
+        Unavailable: The device that `state` names does not answer, so it may or may not still be the volume's.
     """
     expected = loop.BackingFile(mounted.device, FILE_INODE)
 
