@@ -45,10 +45,11 @@ _READ: Final = int(abi.Opcode.READ)
 _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
 """Requests whose IDs and order of arrival say nothing about the progress of ordinary requests."""
-# How many earlier request IDs are checked for requests that were lost with a previous process.
+# How many of the most recent requests are checked for having been lost with a previous process. Request IDs increase by
+# two, so the window spans twice as many IDs.
 _LOST_REQUEST_WINDOW: Final = 1 << 17
-# A request is long-running when the IDs, which increase by two, have advanced by this much. The session checks that at
-# the same interval, so it reports each request before it has passed half of the window above.
+# A request is long-running when the IDs have advanced by this much, a quarter of the window's span. The session
+# checks that at the same interval, so it reports each request before it has passed half of the window.
 _LONG_RUNNING_IDS: Final = _LOST_REQUEST_WINDOW // 2
 # How many requests are read before other work on the event loop gets to run.
 _MAX_BATCH: Final = 32
@@ -145,6 +146,7 @@ class FuseSession:
         # If set, failed requests are left unanswered, so that the kernel resends them to the next process.
         self.withhold_errors = False
         self.withheld = 0
+        """The number of failed requests that were left unanswered. Abandoned requests are not counted."""
         self._fd = descriptor
         # This becomes invalid when the unanswered requests are given up, because only the successor may answer them.
         self._reply_fd = descriptor

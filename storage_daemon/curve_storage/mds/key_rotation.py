@@ -7,7 +7,7 @@ copies are replaced. Each step can be repeated by the next leader:
 2. Record the facts. They include the wrapped key, so they are one of the copies that need the old master key.
 3. Send the key record to every copyset with a chunk of the volume. Later segments get the new record anyway.
 4. Commit the record without `previous`, which shows that no copy needs the old master key any more. Only then can
-   another rotation begin, unless the new key is lost.
+   another rotation begin. (`needs_rewrap` makes an exception if the new master key has been declared lost.)
 
 For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
 step 3 and reports it; see `fs.admin.lifecycle.store_key_record`.

@@ -2,8 +2,14 @@
 
 A mount *holds* an inode for HOLD_SECONDS after the leader has sent it. When a command changes that inode, the leader
 sends the holder an invalidation through a long poll, and replies once the holder has acknowledged it or its hold has
-run out. A dead or frozen mount therefore delays a change by at most HOLD_SECONDS. A mount that is waiting for one of
-its node's threads keeps renewing its hold, for up to MAX_WAIT_SECONDS. Changes of other inodes do not wait for that.
+run out. A dead or frozen mount therefore delays a change by at most HOLD_SECONDS.
+
+A live mount can need longer. A reply enters the kernel's cache only when the application thread that asked for it next
+runs, which can take seconds on a busy node. The mount's polls report two kinds of inodes for this reason:
+
+- *Unfinished*: the mount is still invalidating the inode, for example because it waits for such a thread. Changes of
+  this inode keep waiting, for up to MAX_WAIT_SECONDS. Changes of other inodes are not delayed.
+- *Late*: the kernel's timeout for the inode has started late, so the mount needs to hold it for another HOLD_SECONDS.
 
 Nothing is replicated. A new leader assumes that the other mounts hold everything for its first HOLD_SECONDS. That
 covers the replies of its predecessor: they are linearizable, so their requests were sent before it lost its leadership,
@@ -11,8 +17,7 @@ and a mount counts the time for which it may cache a reply from before it sent t
 
 HOLD_SECONDS is the time for which a kernel may cache a reply, plus a margin. The kernel caches an inode's *attributes*
 and the *names* that lead to it separately. Every change invalidates the attributes, but only some, such as a rename,
-invalidate the names. A mount waits for a thread if that thread has received a reply about the inode, but has not yet
-run to put it into the kernel's cache. The mount reports such inodes as *unfinished*.
+invalidate the names.
 
 A mount with a *write lease* changes inodes locally, and answers its kernel without asking the leader. It lists those
 changes in a *journal*, which it sends later in batches (`ReplayJournal`). When the lease ends, the leader does not know
@@ -71,7 +76,7 @@ class _Change:
 
     @cached_property
     def quota_dirs(self) -> dict[int, int]:
-        """The quota directory of each changed inode that existed before the command and still does."""
+        """Map each changed inode to its quota directory, except those that the command has created or deleted."""
         inodes = [decode_inode(value) for value in self._encoded.values() if value is not None]
         # `change` counts the commands that have changed an inode, including the one that created it. An inode that
         # this command has created is left out, because no other mount can have cached it under an earlier lease.
@@ -116,9 +121,12 @@ class _Holder:
         self.attributes: list[set[int]] = [set(), set()]
         self.names: list[set[int]] = [set(), set()]
         self.quota_dirs: dict[int, float] = {}
-        """The quota directories in which a lease has ended, each with the time until which all of it is held."""
+        """For each quota directory in which a lease has ended, the time until which all its inodes are held."""
         self.invalidated: set[int] = set()
-        """The inodes in `quota_dirs` that were invalidated after the lease ended, so their attributes are not held."""
+        """The exceptions to `quota_dirs`: inodes whose attributes were invalidated after the last lease ended.
+
+        `add` fills this. It is cleared when another lease ends, and when `quota_dirs` becomes empty.
+        """
         self.invalidations: dict[int, _Invalidation] = {}
         self.unacknowledged: dict[int, int] = {}
         """For each inode in `invalidations`, the number of its last invalidation."""
@@ -148,6 +156,8 @@ class _Holder:
 
     def _may_have_leased(self, change: _Change, now: float) -> bool:
         """Return whether the kernel may still have a changed inode from a lease that has just ended."""
+        # Take each changed inode with its directory, and see whether that directory is still held. `invalidated` covers
+        # only attributes, so it does not excuse an inode whose names have changed.
         return any(
             now < self.quota_dirs.get(quota_dir, 0.0) and (ino in change.names or ino not in self.invalidated)
             for ino, quota_dir in change.quota_dirs.items()
@@ -261,8 +271,8 @@ class CacheHolders:
         """
         # The numbers of another leader's invalidations mean nothing here.
         received = query.number if query.term == self._term else 0
-        # `late` has inodes that the kernel has cached only just now. Even if it is empty, `_hold` extends
-        # `holder.until`, which lets `_acknowledge` keep waiting for the unfinished invalidations.
+        # `_hold` holds the late inodes again, and always renews `holder.until`. An invalidation expires at that time,
+        # so unfinished ones need the call even if no inode is late.
         if query.late or (received and query.unfinished):
             self._hold(session, query.late)
         holder = self._holders.get(session)

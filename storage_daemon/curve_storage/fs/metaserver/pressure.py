@@ -41,17 +41,27 @@ GrowingRequest = Command | GetWriteBudget | WatchLease
 """The requests that can add metadata, or that permit a mount to do so."""
 
 LACKS_HEADROOM: Final = 1
-"""The lowest bit of a metaserver's notice. The bits above it are its `MetaStore.pressure`."""
+"""The notice of a disk that lacks headroom. All other notices are even. See `notice_of`."""
 _MAX_EXAMINED: Final = 64
 """`has_neighbours` is true if a partition has this many quota directories, even if they are in the trash."""
 
 
 def notice_of(store: MetaStore) -> int:
-    """Return the number with which a metaserver tells the others, in its Raft messages, how full its disk is."""
+    """Return the number with which a metaserver tells the others, in its Raft messages, how full its disk is.
+
+    A follower cannot refuse a log entry, so the leader must keep it from filling a boot disk, which the node needs too.
+    Any other follower just pauses when no space at all is left, and the rest of the copyset continues without it.
+
+        Disk                                            Notice           Effect on the leader
+        A boot disk that lacks headroom                 LACKS_HEADROOM   It acts as if its own disk were full.
+        A boot disk that is not full                    2 * pressure     It limits the largest quota directories.
+        A boot disk that is full, but has headroom      0                None, as for a disk of its own.
+        A disk of the metaserver's own                  0                None.
+
+    `store.full` does not mean that no space is left: it is already set when the free space falls below the reserve.
+    """
     if store.lacks_headroom:
         return LACKS_HEADROOM
-    # A follower cannot refuse an entry, so the leader must keep it from filling a boot disk, which the node needs too.
-    # A disk of its own is not reported: the follower pauses when that is full, and the others continue without it.
     return store.pressure << 1 if store.is_node_disk and not store.full else 0
 
 
@@ -93,7 +103,8 @@ def find_exceeding(partition: Partition, request: GrowingRequest, limit: int) ->
 def is_fragmented(partition: Partition, quota_dir: int, limit: int) -> bool:
     """Return whether the metadata that locates a quota directory's written data takes more than `limit` bytes.
 
-    Each write adds a slice record, so many small writes can fill a metaserver without creating any file.
+    Each write adds a slice record, so many small writes can fill a metaserver without creating any file. The counter
+    `slice_records` is the size of those records in bytes.
     """
     return partition.space(quota_dir).slice_records > limit
 

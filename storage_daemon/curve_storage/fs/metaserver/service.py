@@ -17,10 +17,10 @@ A *write lease* lets a mount change inodes locally and send its *journal* later.
 during which the leader is certain that no other leader exists. A *write budget* is the number of bytes that a mount may
 write before it asks again.
 
-Each metaserver tells the others how full its disk is in a number called its *notice*. *Pressure* is 0 until a disk is
-nearly full, and then rises to 100. A node's boot disk *lacks headroom* if more metadata would bring the kubelet close
-to evicting pods, which counts as full here. Only boot disks are reported: a follower with a disk of its own just pauses
-when that is full, and the others continue without it.
+A metaserver on its node's boot disk tells the others how full that is, in a number called its *notice*. One with a disk
+of its own reports nothing: as a follower it just pauses when the disk is full, and the others continue without it.
+*Pressure* is 0 until a disk is nearly full, and then rises to 100. A boot disk *lacks headroom* if more metadata would
+bring the kubelet close to evicting pods, which counts as full here.
 """
 
 from __future__ import annotations

@@ -10,9 +10,10 @@ needs the lock of their directory. The other ways to invalidate a name, a plain 
 FUSE_NOTIFY_INC_EPOCH, also detach whatever is mounted on or below it. If the kernel is too old or the lock is held, the
 mount waits until the names have timed out, and then avoids further waits by not caching such names for a while.
 
-The kernel may cache a reply for CACHE_SECONDS, counted from the start of the request. It starts that timeout only when
-the calling thread processes the reply, so the leader and this module assume the slightly longer HOLD_SECONDS. A reply
-is *late* if its thread takes even longer. The mount then asks the leader to keep sending invalidations for its inodes.
+The mount chooses each reply's timeout so that it would end CACHE_SECONDS after the start of the request. The kernel,
+however, starts the timeout only when the calling thread processes the reply. The leader and this module allow for that
+delay by assuming the slightly longer HOLD_SECONDS. A reply is *late* if the delay exceeds this margin. The mount then
+asks the leader to keep sending invalidations for its inodes.
 
 The kernel cannot be asked what it has cached, so `KernelCache` keeps its own record of what it has recently sent.
 
@@ -140,8 +141,12 @@ class KernelCache:
     def begin(self, request: Request) -> KernelReply:
         """Return a record for the reply to a FUSE request, to be passed to `cache_name` and `cache_attributes`.
 
-        The reply is not cached if the request was resent, because it may then be an old, stored one. Nor is it if the
-        thread is outside the mount's PID namespace, where its ID is 0 and its state is not visible.
+        The reply is not cacheable in two cases:
+
+        - The kernel has resent the request after a restart of the data process. The metaserver answers a repeated
+          command with its original reply, which may be outdated by now.
+        - The thread is outside the mount's PID namespace, so its ID is 0. The mount cannot watch such a thread to find
+          out when it has processed the reply.
         """
         self._pending.on_request(request.pid)
         return KernelReply(request.pid, self._now(), is_cacheable=request.pid != 0 and not request.resent)
@@ -189,9 +194,8 @@ class KernelCache:
         timeout = self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
-        # The flag is never cleared, because this reply may be older than one that showed an ACL, and `has_no_xattrs`
-        # must not hide an ACL. With an ACL, the mode's group bits are only an upper limit for its entries. Without it,
-        # the kernel would take them for the permissions of the file's group, and could grant too much.
+        # `has_no_xattrs` must never hide an ACL, or the kernel would check only the mode and could grant too much. This
+        # reply may be older than one that showed an ACL, so `had_xattrs` is never cleared.
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
             sent.until = now + HOLD_SECONDS
@@ -248,6 +252,8 @@ class KernelCache:
             return 0.0
         timeout = self._timeout(reply, now)
         if timeout:
+            # `_expire` may have to wait until the name's record ends, so it ends as early as is safe. The record of
+            # attributes can end later, because invalidating those does not wait for it.
             self._add((parent, name), _CachedName(ino, now, reply.since + HOLD_SECONDS))
             # Drop the expired records, which are at the front.
             while next(iter(self._names.values())).until < now:
@@ -347,8 +353,13 @@ class KernelCache:
     async def invalidate(self, attributes: list[int], names: list[int], unfinished: set[int]) -> None:
         """Wait until the kernel has stopped using the attributes of some inodes and the names of others.
 
-        `unfinished` starts with all of these inodes. Each is removed when it is done, and the polls acknowledge it. An
-        application thread that gets no CPU time to process its reply thus delays only the changes of its own inodes.
+        Each inode is finished separately. A thread that gets no CPU time to process its reply thus delays only the
+        changes of the inodes in that reply.
+
+        Args:
+            attributes: The numbers of the inodes whose attributes are stale.
+            names: The numbers of the inodes whose names are stale.
+            unfinished: Initially all of these inodes. Each is removed when it is done, so that a poll acknowledges it.
         """
         now = self._invalidated_at = self._now()
         # This process does not know what an earlier one has sent to the kernel, so wait until all of that has expired.
@@ -361,6 +372,8 @@ class KernelCache:
             sent.uncached_replies = UNCACHED_REPLIES
         # The other inodes are not in the kernel's cache, so they are done.
         unfinished.intersection_update(cached + names)
+        # A reply that the kernel has yet to process would undo the invalidation. Each round therefore takes the inodes
+        # that are `ready`: those that are in none of these `replies`, or only in ones that have been processed by now.
         replies = self._pending.about(unfinished)
         try:
             while unfinished:

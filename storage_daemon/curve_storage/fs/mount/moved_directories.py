@@ -1,19 +1,20 @@
 """Tell the kernel the new location of a directory that another mount has moved.
 
-The kernel resolves `..` from its own tree without asking the mount, and moves a directory in that tree only when it is
-looked up under its new path. A working directory may never be. The kernel does check the permissions of the directory
-that a path leaves, however, and so requests its attributes after the move. The mount delays that reply until it has
-looked up the new path itself.
+The kernel resolves `..` from its own tree of directories, without asking the mount. It moves a directory in that tree
+only when the directory is looked up under its new path. The mount therefore makes that lookup itself (`_follow`), and
+delays a reply to the kernel until it is done. A *thread* below is the ID of the application thread that made a request.
 
-The kernel cannot move the directory at all during a rename between two directories, because both need the same lock. It
-then repeats the call once, and first looks up the parents or requests their attributes. The mount delays those replies
-in the same way.
+Case 1: no application looks up the new path, for example because the moved directory is its working directory. To
+resolve `..`, the kernel still checks the permissions of the moved directory, and so requests its attributes.
+`before_attributes` delays that reply.
 
-In that second case, a thread's lookup finds the moved directory, and the kernel fails to move it. `before_entry`
-remembers that in `_found`. When the thread's repeated call reaches the new parent, it does not hold the rename lock
-yet, and `_follow_child` looks the directory up from another process.
+Case 2: an application does look up the new path, but as part of its own rename between two directories:
 
-A *thread* is the ID of the application thread on whose behalf the kernel has sent a request.
+1. The rename holds the kernel's rename lock. The kernel needs the same lock to move the directory in its tree, so the
+   lookup fails. `before_entry` has seen that lookup, and remembers the directory in `_found`.
+2. The kernel repeats the application's system call once. Before it takes the lock, it looks up the new parent of the
+   moved directory, or requests that parent's attributes.
+3. `_follow_child` delays that reply. The lock is free, so the mount's own lookup succeeds.
 """
 
 from __future__ import annotations
@@ -60,7 +61,9 @@ class MovedDirectories:
         about that parent. This gives the mount the chance to look up the new path first. Call this before `parents` is
         updated.
         """
+        # Case 2, step 3: `directory` may be the new parent of one that an earlier lookup has found.
         await self._follow_child(thread, directory)
+        # Case 2, step 1: `directory` itself may have moved.
         if self._mount_point and self.parents.get(directory.ino, directory.parent) != directory.parent:
             if len(self._found) >= _MAX_THREADS:
                 del self._found[next(iter(self._found))]
@@ -78,6 +81,7 @@ class MovedDirectories:
         await self._follow_child(thread, directory)
 
     async def _follow_child(self, thread: int, directory: Inode) -> None:
+        """If the thread has just found a moved child of `directory`, make the kernel move that child."""
         if thread in self._found and self._found[thread].parent == directory.ino:
             await self._follow(self._found.pop(thread))
 

@@ -3,10 +3,10 @@
 When another mount changes an inode, the metaserver delays its reply until this mount has invalidated the inode in the
 kernel's cache (see `kernel_cache`). That invalidation must first wait for the earlier replies about the inode.
 
-The thread that made a request processes the reply when it next runs, which can take seconds on a busy node. An
-invalidation that overtakes the reply has no effect, and the reply's timeouts start only then. FUSE does not report that
-moment, so it is inferred from the thread. The reply makes the thread runnable. It has been processed once the thread
-has sent another request, has gone to sleep, has exited, or has used more CPU time than the processing takes.
+The thread that made a request processes the reply when it next runs, which can take seconds on a busy node. Only then
+does the kernel cache the reply and start its timeouts, so an earlier invalidation has no effect. FUSE does not report
+that moment, so it is inferred from the thread. The reply makes the thread runnable. It has been processed once the
+thread has sent another request, has gone to sleep, has exited, or has used more CPU time than the processing takes.
 
 A reply allows caching for CACHE_SECONDS, and the metaserver assumes that the kernel has stopped using it after the
 slightly longer HOLD_SECONDS. A reply that is processed so slowly that this may not hold is *late*. The mount then
@@ -36,7 +36,7 @@ class KernelReply:
 
     Attributes:
         tid: The application thread that made the request.
-        since: The start of the request, from which the reply's timeouts count.
+        since: The start of the request, from which `kernel_cache` calculates the reply's timeouts.
         sent_at: When the reply was sent.
         is_cacheable: Whether the kernel may cache the reply. If not, `kernel_cache` gives it a timeout of 0.
         inos: The inodes that it contains.
@@ -83,7 +83,7 @@ class PendingReplies:
         """Report the late replies and forget the processed ones. This repeats itself while any are pending."""
         try:
             for reply in list(self._replies.values()):
-                self._is_pending(reply)
+                self._is_pending(reply)  # This does the reporting and the forgetting.
         finally:
             self._is_checking = bool(self._replies)
             if self._is_checking:

@@ -101,6 +101,21 @@ class _ActiveTerm:
 class FailoverBackend:
     """Implements `service.StorageBackend` on a shared volume, as its active server (the holder) or as a standby.
 
+    A server is in one of four states. In the first three, the volume is attached to it, or is being attached:
+
+        State     Recognized by       `is_active`   Meaning
+        serving   `_current_term()`   True          The store is open.
+        opening   `_taking`           True          It is attaching the volume and opening the store.
+        damaged   `_damage`           False         The store is corrupt. It keeps the volume and retries later.
+        standby   none of these       False         It watches `_holder`, the holder that the MDS last named.
+
+    A standby's last probe of the holder has one of three results:
+
+        The holder...                    `_probe` returns   `_working_holder`   `_holder_stalled_since`
+        is gone or no longer active      None               None                None
+        reaches the volume               []                 the holder          None
+        cannot reach some offsets        those offsets      the holder          the time of the first such answer
+
     Args:
         channels: Creates a pool of connections that present a cluster token.
         clock: Follows the time of the MDS after `start`.
@@ -180,9 +195,8 @@ class FailoverBackend:
             return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
         if self._damage is not None:
             return str(self._damage)
-        # This server is a standby. It mirrors the holder: it is unready while the holder is cut off from the volume,
-        # and ready without the MDS while the holder works. If an outage that affects both left only one unready, the
-        # disruption budget would keep the other's node from being drained.
+        # This server is a standby, and is as ready as the holder. If only one of the two were ready during an outage
+        # that affects both, the disruption budget would protect that one, and its node could not be drained.
         if self._has_lasted(self._holder_stalled_since):
             return f"volume {self._volume.path} is unreachable from the holder, and this standby cannot take over"
         if self._has_lasted(self._mds_failing_since) and not self._working_holder:
@@ -194,7 +208,7 @@ class FailoverBackend:
 
     @property
     def is_active(self) -> bool:
-        """Whether this server has the volume attached or is taking it over, as far as it knows."""
+        """Whether this server is serving or opening the store, as far as it knows. A damaged one is not active."""
         return self._taking or self._current_term() is not None
 
     def space(self) -> StoreSpace | None:
@@ -213,8 +227,9 @@ class FailoverBackend:
             raise NotLeader(
                 "the request is addressed to a different object server", where=object_request.holder.address
             )
-        # The client came through the Service in search of a working server, and this one reaches neither the volume nor
-        # the MDS. Refusing makes the client try another.
+        # The client came through the Service in search of a working server, and this one is cut off from the volume.
+        # With the MDS, it would learn of a takeover and redirect the client. Without the MDS it may never learn of one,
+        # so it refuses, which makes the client try another server.
         if (
             object_request.suspect_holder
             and not object_request.holder
@@ -259,11 +274,15 @@ class FailoverBackend:
         """Handle a PROBE, RELIEVE or SUPERSEDED request from another object server (see `objectstore.protocol`).
 
         Returns the encoded offsets of the volume that this server cannot reach, and raises NotLeader to refuse.
+
+            Request      Accepted if `holder` is...                     Action
+            RELIEVE      another server                                 Take the volume over.
+            SUPERSEDED   this server, which is active or damaged        Close the store.
+            PROBE        this server, which is active or damaged        Only reply.
         """
         if kind == protocol.RELIEVE and holder != self.identity:
             await self._ensure_active(relieve=holder)
-        # Refuse this server's own RELIEVE, which the Service has led back to it. Refuse the other two requests unless
-        # they name this server and it has the volume. It keeps that even if the store is damaged.
+        # A RELIEVE that gets here is this server's own, which the Service has led back to it.
         elif kind == protocol.RELIEVE or holder != self.identity or not (self.is_active or self._damage):
             raise NotLeader(
                 "failover request refused: this object server is not the expected holder of the volume",
@@ -355,6 +374,7 @@ class FailoverBackend:
 
     async def _should_replace_holder(self, holder: ObjectServerHolder, volume_id: int, unreachable: list[int]) -> bool:
         """Return whether this standby can read the volume offsets that the active server still cannot reach."""
+        # Offset 0 has the store's superblock, which this server would need in order to open the store.
         if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
             return False
         # An outage that affected both servers may have just ended, so give the holder time to notice.
@@ -463,10 +483,9 @@ class FailoverBackend:
                     f"the volume is attached to {describe_holder(other)}",
                     todo="Detach it there, or wait until it is released",
                 )
-            # The volume is not contested if the MDS still names this server, whose term has ended, or the one to
-            # relieve.
+            # Take the volume at once if it has no holder, or if the holder is this server or the one to relieve. Any
+            # other holder keeps it, unless there is `doubt` and it does not answer a probe (`_probe` returns None).
             is_contested = other not in (self.identity, relieve)
-            # Another server keeps the volume, unless it is in doubt and does not answer a probe.
             if other is not None and is_contested and (not doubt or await self._probe(other) is not None):
                 raise _HeldByOther(other)
             if self._leaving:

@@ -3,6 +3,11 @@
 The store also reports a *growth limit*, the size that it can reach. The metaservers count the space up to that limit as
 available, and purge the trash early if too little is left. A limit that is too low therefore destroys data that users
 could have restored, so an outage of the MDS does not lower it.
+
+    `_max_size`              The configured maximum.
+    `_reachable`             The size that the pool allowed at the last query. The volume is extended only this far.
+    `objects.growth_limit`   The reported limit. It can exceed `_reachable`, because it usually counts offline disks.
+                             It is 0, which means "cannot grow", after the MDS has refused a request.
 """
 
 from __future__ import annotations
@@ -87,7 +92,8 @@ class VolumeGrowth:
         try:
             size = volume.size
             space = await objects.usable_space()
-            # Between refreshes, ask the MDS only if the volume should grow and is believed to be able to.
+            # Between refreshes, ask the MDS only if the volume should grow and is believed to be able to. After a
+            # refusal, `growth_limit` is 0, so the next attempt waits for the refresh.
             if now < self._refresh_at and next_size(size, min(self._reachable, objects.growth_limit), space) == size:
                 return
             self._refresh_at = now + _REFRESH_SECONDS
@@ -105,7 +111,7 @@ class VolumeGrowth:
                 log.warning("the object store volume cannot grow because its pool is full", volume=volume.path)
             objects.growth_limit = limit
         except CurveError as error:
-            # A store that reports that it cannot grow has its trash purged, which an MDS outage must not cause.
+            # Report that the volume cannot grow, unless the error is only an outage. That report can get trash purged.
             if not isinstance(error, Unavailable | DeadlineExceeded):
                 objects.growth_limit = 0
             log.warning("the object store volume cannot grow; retrying later", volume=volume.path, error=str(error))

@@ -3,14 +3,19 @@
 A volume's *facts* are the copy of its records that a few copysets keep (see `volumes.facts`). A segment's chunks are
 spread over copysets, each of which reports its *part*. A segment is identified by the ID of its first chunk.
 
-If an earlier restore has skipped copysets and their data was given up, the chunks of the affected segments were
-allocated again with a higher *generation*. Should such a copyset return, the generation shows that its chunks are
-outdated.
+A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. The administrator
+can later give up its data. The affected chunks are then *reallocated* in other copysets, with a higher *generation*.
+A later restore tells from the generation which of two chunks is the current one.
 
 The result is a set of *traces* for each volume, from which `restore.volumes` and `restore.segments` derive its records.
 "The metadata" below means the records that were loaded from the backup. A segment in it is either *recorded*, as part
 of its volume or of a snapshot, or *freed*: out of use, although its chunks remain allocated until the volume is
-removed. A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it.
+removed.
+
+To save memory, the parts of a recorded segment are dropped if its record can be trusted. A later reply can show that
+the record is *doubtful* after all, when some parts are already gone. The caller therefore takes the inventory in
+*passes*. Each pass asks all copysets again, and starts with the `reallocated` and `skipped` that earlier passes have
+found. Only the last pass is used, which is the first that adds to neither.
 """
 
 from __future__ import annotations
@@ -77,11 +82,10 @@ class ClusterInventory:
         partitions: The file system partitions on the metaservers, each with its copyset.
         level: The highest feature level that any copyset has reached.
         unreached: The error for each copyset that did not respond.
-        reallocated: The volume ID and first chunk of each segment in the restored metadata that has a chunk which was
-            allocated again after an earlier restore. The metadata may place it in copysets that have been given up
-            since.
-        skipped: The copysets that did not respond to an earlier attempt. Only they may know that a segment which the
-            restored metadata places partly in them was allocated again.
+        reallocated: The volume ID and first chunk of each recorded segment with a reallocated chunk. Its record is
+            doubtful, because the backup may predate the reallocation.
+        skipped: The copysets that this restore has skipped in its earlier passes. The record of a segment with a chunk
+            in one of them is doubtful, because that copyset cannot report whether the chunk was reallocated.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
@@ -165,16 +169,19 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
         traces.found[first_chunk] = traces.freed.pop(first_chunk)
 
     traces.has_data[first_chunk] = bool(part.written) or traces.has_data.get(first_chunk, False)
-    # To save memory, a part is kept only if the segment's record must be rebuilt from its parts.
+    # Keep the part only if the segment's record must be rebuilt. If that turns out later, the next pass keeps it.
     if not is_recorded or segment_key in inventory.reallocated:
         traces.found.setdefault(first_chunk, {})[key] = part
 
 
 def _is_recorded(tables: Tables, part: SegmentPart, skipped: set[CopysetKey]) -> bool:
-    """Return whether the metadata has a segment, as part of its volume or of a snapshot, and none of it is skipped.
+    """Return whether a segment has a record that can be trusted, unless the segment proves to be reallocated.
 
-    False means that the segment's record must be rebuilt from its parts. That includes a segment that an earlier
-    restore has left incomplete, because the copysets that were skipped then may answer now.
+    Otherwise the record must be rebuilt from the parts. There are three such cases:
+
+    - An earlier restore has left the segment incomplete. The copysets that it lacked may answer now.
+    - The metadata has the segment neither in its volume nor in a snapshot.
+    - The record names a copyset that this restore has skipped.
     """
     if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
         return False

@@ -43,7 +43,8 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:
         return VolumeFacts.of(tables, tables.entries[volume])
-    # Only segments are left. The copyset of any one of them reveals the pool, and all else gets default values.
+    # Only segments are left. The keys of `parts` are (pool ID, copyset number), so any of them reveals the pool. All
+    # else gets default values.
     for parts in traces.found.values():
         pool = tables.pools[min(parts)[0]].name
         return VolumeFacts(EntryRecord(id=volume, parent=ROOT_ID, name="", pool=pool), "", [], [])
@@ -72,9 +73,11 @@ def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) ->
         return next((each for each in volumes[volume].snapshots if each.sn == sn), None) if volume in volumes else None
 
     entry = facts.entry
-    # A missing source shows how far this clone had come. A deleted snapshot stays `readable` until all of its clones
-    # are complete, so if it is not, the pending clone has finished. Its record is removed only when no clone depends on
-    # it, so if it is gone, this clone no longer shares its data.
+    # The state of a source snapshot shows how far the clone had come:
+    #
+    #   The snapshot is...   That happens only after...           So the clone...
+    #   not `readable`       all its clones are complete          is no longer pending
+    #   gone                 no clone depends on it any more      is no longer pending, and shares no data with it
     if pending := entry.pending_clone:
         source = find(pending.volume, pending.sn)
         if not (source and source.readable):
@@ -88,9 +91,9 @@ def hide_partial_groups(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) 
     A group is incomplete if only some of its volumes have recorded it. No caller was told that it succeeded.
     """
 
-    # `group_cuts` lists each volume of the group with the `sent_cut_version` that it has once it has recorded its
-    # snapshot. A volume that was deleted since proves nothing. A `hidden` snapshot is deleted as far as users are
-    # concerned.
+    # The commit that records a snapshot also raises its volume's `sent_cut_version`. `group_cuts` lists that new value
+    # for each volume of the group, so a volume with a lower one has not recorded its snapshot. A volume that was
+    # deleted since proves nothing. A `hidden` snapshot is deleted as far as users are concerned.
     def is_missing(volume: int, cut_version: int) -> bool:
         entry = volumes[volume].entry if volume in volumes else None
         return entry is not None and entry.status != DELETING and entry.sent_cut_version < cut_version
@@ -112,9 +115,9 @@ def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Call
     # and has segments that the metadata lacked, any of which may be from a failed allocation.
     if traces.cut_version <= entry.cut_version and not (sn and traces.found):
         return entry
-    # Raising `cut_version` has the cut sent again, and it must exceed every version ever issued. Taking a snapshot
-    # sends version v to the copysets but stores v + 1. If v is the highest that was seen, the result is thus at least v
-    # + 2.
+    # Raising `cut_version` has the cut sent again. The new version must exceed all that were issued, and a snapshot
+    # issues two: say, 7 for the cut that includes it, and 8 for the cut that cancels it if it fails. The copysets may
+    # have seen only 7, so the new version must be at least 9.
     return replace(entry, sn=sn, cut_version=next_version(max(entry.cut_version, traces.cut_version) + 1))
 
 

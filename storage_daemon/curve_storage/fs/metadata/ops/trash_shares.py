@@ -11,9 +11,14 @@ The trash has two kinds of entries: single files and whole quota directories. A 
 then its directories, oldest first. Its trash can be spread over several partitions, which report their parts to each
 other.
 
-Only data that purging would free counts as trash here. That depends on three counters of a quota directory: `shared` is
-its own data that snapshots or clones refer to as well, `borrowed` is the data that it has as a clone of another
-directory, and `lent` is the data that its files no longer have, and that only clones keep.
+Only data that purging would free counts as trash here. Data that a snapshot or a clone still needs does not. Each byte
+has one *owner* among the quota directories, and three counters of a directory describe what it has in common with
+others. No byte is in two counters of the same directory:
+
+    Counter    Owner               In this directory's files   Who else refers to it
+    shared     this directory      yes                         snapshots or clones
+    lent       this directory      no longer                   only clones
+    borrowed   another directory   yes                         perhaps the owner, snapshots or other clones
 """
 
 from __future__ import annotations
@@ -82,8 +87,8 @@ def tenant_of(ino: int, quota_dir: QuotaDirectory | None) -> str:
 def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
     """Return each tenant's trash, without the data that is certain to remain when all trash is purged.
 
-    Data remains if a snapshot or an existing clone refers to it. The counters of `SpaceUsage` say how much a directory
-    shares, but not which files, so each size is an upper bound on what purging frees.
+    The counters say how many bytes a directory shares, but not in which files or with whom. Wherever that matters, this
+    assumes the case in which purging frees the most. Each size is therefore an upper bound.
     """
     found: defaultdict[str, LocalTrash] = defaultdict(LocalTrash)
     total = partition.space()
@@ -91,9 +96,11 @@ def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
         (entry, partition.space(entry.ino)) for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR)
     ]
     usage_by_dir = _usage_by_quota_dir(partition) if total.trash else {}
-    # Data that only clones in the trash borrow stops being shared when those are purged too.
+    # Shared data can be freed after all if the clones that borrow it are in the trash too. It is not known from whom
+    # they borrow, so each directory is treated as if all of `borrowed_by_trash` came from it.
     borrowed_by_trash = sum(usage.borrowed for _, usage in deleted_dirs)
-    # Of what an existing clone borrows, at most the size of its trash can be in removed files.
+    # A clone that still exists can have borrowed data in its removed files. If it borrows 50 bytes and has 10 bytes of
+    # trash, that is at most 10.
     borrowed_by_trash += sum(min(usage.borrowed, usage.trash) for usage in usage_by_dir.values())
 
     # First count the removed files of each quota directory, and then the deleted quota directories.
@@ -103,8 +110,9 @@ def _by_tenant(partition: Partition) -> dict[str, LocalTrash]:
             trash.bytes += size
             trash.with_files.append(ino)
     for entry, usage in deleted_dirs:
-        # Purging a clone frees nothing that its source still has. In the whole partition, only `total.lent` bytes are
-        # kept for clones alone, so whatever this one borrows beyond that must still be in use elsewhere.
+        # `_freeable` deducts data that this directory owns. This deducts data that it borrows. Purging frees borrowed
+        # data only if the owner has given it up, which makes it `lent`. If this clone borrows 50 bytes, and all owners
+        # together have only 20 `lent` bytes, at least 30 remain.
         kept_by_source = max(0, usage.borrowed - total.lent)
         if size := max(0, _freeable(entry.size, usage, borrowed_by_trash) - kept_by_source):
             trash = found[tenant_of(entry.ino, partition.get_quota_dir(entry.ino))]
@@ -122,7 +130,8 @@ def _usage_by_quota_dir(partition: Partition) -> dict[int, SpaceUsage]:
 def _freeable(size: int, usage: SpaceUsage, borrowed_by_trash: int) -> int:
     """Return how many of `size` bytes in a quota directory's files may be in no snapshot or existing clone.
 
-    For example, if the files have 100 bytes, of which 80 stay shared, purging any of them frees at most 20.
+    For example, the files have 100 bytes, 80 are `shared`, and `borrowed_by_trash` is 30. At least 80 - 30 = 50 bytes
+    then stay shared, so purging any of the files frees at most 100 - 50 = 50.
     """
     # The files refer to readable data (`live`), overwritten data (`hidden`) and deleted data (`trash`, `unlinked`).
     in_files = usage.live + usage.hidden + usage.trash + usage.unlinked

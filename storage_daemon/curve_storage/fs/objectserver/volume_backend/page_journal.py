@@ -152,7 +152,8 @@ class PageJournal:
                 if unreadable.intersection(range(self._used, self._used + blocks - 1)):
                     raise self._damaged_journal()
                 # The record was torn by a crash, and so was never acknowledged. Make the next commit start a new lap.
-                # If another record were written here, a part of it could complete the torn one.
+                # A new record here could be torn too. If the blocks that it did write matched those that the old one
+                # lacks, the old record would become valid, and a later replay would apply it.
                 self._used = self.layout.lap
                 return
             for n, number in enumerate(struct.unpack_from(f"<{changed_pages}I", journal, at + _HEADER.size)):

@@ -85,7 +85,9 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 class ListTrash(BaseQuery[TrashReply], tag=84):
     """Return one page of the trash entries whose ID is greater than `after`.
 
-    With `purged`, return the newest purged entry of each directory whose inode number is greater than `after`.
+    Purging deletes an entry's file, but each directory keeps a record of the newest entry that was purged from it. That
+    is enough for a restore from the trash to tell that it may be incomplete. With `purged`, return these records
+    instead, for the directories whose inode number is greater than `after`.
     """
 
     after: Number = 0
