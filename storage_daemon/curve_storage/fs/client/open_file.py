@@ -70,7 +70,6 @@ class OpenFile:
         staged_since: The monotonic time of the oldest staged write.
         capabilities_checked_at: The inode's `change` counter when the file was last checked for Linux file
             capabilities, which a write must remove.
-        page_versions: For each handle, the content version that the kernel's cached pages are known to have.
         flushing: Held during a flush, and during changes that must be ordered with flushes.
         releasing: Held while a handle is released, so that exactly one release is the last, and no new lock overtakes
             it.
@@ -93,7 +92,10 @@ class OpenFile:
         self.users = 0
         self.staged_since = 0.0
         self.capabilities_checked_at = -1
+        # The next five fields tell whether the kernel's cached pages of the file are outdated. They are only stored
+        # here: the modules `filesystem` and `locks` maintain them.
         self.page_versions: dict[int, int] = {}
+        """For each handle, the content version that the kernel's cached pages are known to have."""
         self.kernel_size = 0
         """The file size up to which the kernel's cached pages are known to hold content and not zero padding."""
         self.kernel_stamp = (0, 0)
@@ -256,9 +258,8 @@ class OpenFile:
         """Commit staging files in order. If one fails, drop all staged writes of the file and raise the error."""
         try:
             for staging_file in staging_files:
-                # The mount lets the metaserver forget a commit's reply only when the coroutine that sent it has ended,
-                # because after a crash the next data process would need it. With one coroutine for each staging file,
-                # that happens as soon as the file is removed, and replies do not pile up during a long flush.
+                # Each staging file gets its own coroutine, so that replies do not pile up during a long flush. The
+                # metaserver keeps a commit's reply, for use after a crash, until the coroutine that sent it has ended.
                 await eager.run_eagerly(self._commit_staging_file(staging_file))
             return
         except Exception as error:

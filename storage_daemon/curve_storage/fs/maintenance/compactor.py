@@ -127,6 +127,7 @@ class Compactor:
     def __init__(self, session: MaintenanceSession, bandwidth: TokenBucket) -> None:
         self._session = session
         self._metadata = metadata = session.metadata
+        # The last argument is the generation, which keeps the object names of a mount's successive processes apart.
         self._objects = SliceStore(session.stores, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
         self.bandwidth = bandwidth
         self._blocks = asyncio.Semaphore(_MAX_CONCURRENT_BLOCKS)
@@ -143,9 +144,9 @@ class Compactor:
         totals = CompactionTotals()
         async for inode in paths.walk_files(self._metadata, root):
             totals.files += 1
-            # `last_slice_seq` is the number of slices that the file has ever had. A single slice needs work only if it
-            # is inline and lies beyond the first INLINE_LIMIT bytes, because such data must move to the object store.
-            # The inode does not say where the slice is, so this tests whether its length and the file's size allow it.
+            # A file that has only ever had one slice (`last_slice_seq`) has nothing to merge. It needs work only if the
+            # slice is *temporarily inline*: inline, but ending beyond the file's first INLINE_LIMIT bytes. Such data
+            # must move to the object store. The inode shows only whether the data is that short and the file that long.
             may_be_temporarily_inline = inode.stored_bytes <= INLINE_LIMIT < inode.size
             if inode.last_slice_seq > 1 or may_be_temporarily_inline:
                 async for index in chunk_indexes(self._metadata, inode.ino):
@@ -216,13 +217,14 @@ class Compactor:
         # This number becomes part of the object names, and counts how often the data has been compacted.
         version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
         targets = [Slice(start, end - start, self._objects.allocate(store, version)) for start, end in plan.ranges]
+        # While this is True, the file may refer to the new objects, so they must not be deleted. It stays True if the
+        # reply is lost. If no exception occurs, the outcome is known, and it says whether the commit has succeeded.
         may_be_committed = False
         try:
             added = await self._copy_all(chunk, plan, targets)
             if added is not None:
                 removed = [seq for seq, _ in plan.removed]
                 command = Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
-                # If the reply is lost, the file may refer to the new objects, so they must not be deleted.
                 may_be_committed = True
                 reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY))
                 may_be_committed = not reply.errno
@@ -267,6 +269,7 @@ class Compactor:
         if target.end <= INLINE_LIMIT and await self._keeps_small_files(inode):
             return self._objects.inline_slice(target.offset, await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None
+        # The whole slice is encrypted as one message. This is its cipher, or None in an unencrypted file system.
         message = self._session.stores.new_slice_cipher()
         checksums = await gather_or_cancel(
             self._copy_block(ino, plan, target, message, offset) for offset in range(0, target.length, OBJECT_SIZE)

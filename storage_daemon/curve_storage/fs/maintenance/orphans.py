@@ -1,4 +1,4 @@
-"""Delete orphaned objects, such as uploads that were never committed and the copies of a cancelled drain.
+"""Delete orphaned objects: those to which no slice refers, such as uploads that were never committed.
 
 The age of an object proves nothing, because a node that was away may still commit its journal. An object is deleted
 only if its session can no longer commit it, and a later point-in-time view of the metadata shows that no slice refers
@@ -18,8 +18,13 @@ A *slice* is the record of one written range of a file, and names its objects. A
 process that uploads objects, and its ID is part of their names. A *view* is a partition's metadata as of one instant.
 
 An object's name also has a number. A session reports the lowest number that it may still commit, and commits nothing
-once it has ended. The partition keeps the record of an ended session. *Garbage* is the slices that no file has any
-more, and whose objects await deletion by the maintenance worker.
+once it has ended. The partition keeps the record of an ended session.
+
+Three kinds of key refer to objects:
+
+    SLICE     A slice that a file has.
+    GARBAGE   A slice that nothing needs any more. The maintenance worker will delete its objects.
+    SHARED    A slice that snapshots or clones refer to. This key remains when the original file removes the slice.
 
 Damaged metadata would make needed objects look like orphans. The scan therefore also looks for signs of damage, called
 *problems*, and deletes nothing if it finds any.
@@ -140,7 +145,7 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
 
 
 class _Reference(NamedTuple):
-    """A slice of the file `ino`. `seq` is 0 if only snapshots or clones keep it, and None if it is garbage."""
+    """A slice of the file `ino`. `seq` is its sequence number in a SLICE key, 0 for SHARED and None for GARBAGE."""
 
     ino: int
     seq: int | None
@@ -233,7 +238,8 @@ class _Scan:
                     try:
                         if key == keys.SPACE:
                             usage = decode_space(value)
-                            # `total` counts shared data once, but each clone that borrows it has its own slice.
+                            # `total` counts the data of all three kinds of key, but shared data only once. A clone
+                            # has SLICE keys of its own for shared data, and `borrowed` is their length.
                             recorded = usage.total + usage.borrowed
                         elif (reference := _decode_reference(key, value)) and not reference.file_slice.is_hole:
                             found += reference.file_slice.length
@@ -263,6 +269,7 @@ class _Scan:
     async def _is_abandoned(self, name: str) -> bool:
         """Return whether Curve wrote this object, and it is of no further use unless a slice refers to it already."""
         parts = _OBJECT_NAME.fullmatch(name)
+        # `number` is that of the inode's partition. It is unrelated to the object's number, `parts["number"]`.
         if parts is None or (number := int(parts["ino"]) >> INO_BITS) not in self._partitions:
             return False
         session_id = int(parts["session"], 16)
@@ -283,8 +290,8 @@ class _Scan:
         if (objects := file_slice.objects) is None:
             return
         for block, name in enumerate(objects.names(ino, file_slice.length)):
-            # Spare this name in every store, because a drain may have copied the object to another. The copy of a
-            # cancelled drain thus becomes an orphan only when its slice is gone.
+            # Spare this name in every store, because a drain, which moves objects between stores, may have copied it.
+            # If the drain was cancelled, the useless copy stays until the slice is gone.
             for candidates in self.candidates.values():
                 candidates.pop(name, None)
             # Garbage may have been deleted already, and the object of a new slice may be newer than the listing.
@@ -303,7 +310,10 @@ class _Scan:
 
 
 def _decode_reference(key: bytes, value: bytes) -> _Reference | None:
-    """Decode a SLICE, GARBAGE or SHARED key. Return None for a shared slice that its owner's file still has."""
+    """Decode a SLICE, GARBAGE or SHARED key, or return None if the slice would be counted twice.
+
+    That is so for a SHARED key whose original file still has the slice (`original`), and thus a SLICE key for it.
+    """
     if key.startswith(keys.SLICE):
         return _Reference(keys.first_number(key), keys.seq_of(key), decode_slice(value))
     if key.startswith(keys.GARBAGE):

@@ -98,9 +98,7 @@ def choose(
 
     `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`.
 
-    `shared` has the sequence numbers of the slices that snapshots or clones refer to. Rewriting those frees nothing, so
-    it is avoided unless the chunk then takes less space overall, or most of its data is hidden. Each new snapshot or
-    clone would otherwise share that hidden data again, and it would never be freed.
+    `shared` has the sequence numbers of the slices that snapshots or clones refer to.
     """
     extents = _overlay(slices).within(0, MAX_INT64)
     # Bytes are hidden if a newer slice covers them. A slice is unused if all of it is hidden.
@@ -111,7 +109,11 @@ def choose(
     # Removing unused slices writes nothing, so it is the fallback whenever a rewrite is not possible.
     drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
     shared_bytes = sum(each.length for seq, each in slices if seq in shared)
-    # A full rewrite would free at most `hidden` bytes, and store up to `shared_bytes` a second time.
+    # A shared slice stays stored after a rewrite, so its data then exists twice. Only three reasons justify that:
+    # - `hidden > shared_bytes`: the rewrite frees more than it duplicates.
+    # - `hidden > visible`: most data is hidden. Each new snapshot would share it again, so it would never be freed.
+    # - The chunk has more than _MAX_SLICES_WHILE_SHARED slices.
+    # If none of them applies, rewrite only unshared slices.
     if shared_bytes and hidden <= min(shared_bytes, visible) and len(slices) <= _MAX_SLICES_WHILE_SHARED:
         return drop_unused or _choose_among_unshared(slices, conditions, max_bytes, shared)
     fragmented = len(slices) > conditions.threshold
@@ -229,26 +231,31 @@ def _inline_window(slices: Sequence[NumberedSlice]) -> Sequence[NumberedSlice]:
 def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> Plan | None:
     """Plan to rewrite a window, or its oldest part if it is large. Return None if that would improve nothing.
 
-    The window is divided into groups of slices that overlap or touch. Groups do not overlap each other, so each can be
-    rewritten or left alone by itself, whatever their sequence numbers are. A plan consists either of whole groups, or
-    of the oldest slices of one group that is too large for a single command.
+    The window is divided into *groups* of slices that overlap or touch. Groups do not overlap each other, so a whole
+    group can be rewritten or left alone, whatever its sequence numbers are. A plan has one of two forms:
+
+    - Whole groups, with at most _USUAL_WINDOW slices in total.
+    - One large group, cut to its oldest `limit` slices.
+
+    A cut group must be alone in its plan. Suppose that the slices 1-2048 of the group 1-3000 were rewritten together
+    with the group 3001-3002. The two new slices would take the highest removed numbers, 3001 and 3002. The old data of
+    1-2048 would then hide the slices 2049-3000.
     """
-    # The oldest _USUAL_WINDOW slices of a large group may all be separate, and be joined only by newer ones. They
-    # cannot be merged then, so try again with as many slices as a command may have.
+    # The second, higher limit is tried only if the first yields no plan. That happens if a large group's oldest slices
+    # do not touch each other, and only newer ones join them.
     for limit in (_USUAL_WINDOW, MAX_COMPACTED_SLICES):
         removed: list[NumberedSlice] = []
         for group in _adjoining_groups(window):
-            # The plan is full. This also keeps a group that must be cut short from joining earlier groups.
+            # Add nothing beyond the usual size. A large group can thus only be the first of a plan.
             if removed and len(removed) + len(group) > _USUAL_WINDOW:
                 break
-            # A group that is cut short may fall apart without its newer slices. A whole group yields itself.
+            # A cut group may fall into several parts without its newer slices. A whole group is one part.
             for part in _adjoining_groups(group[:limit]):
                 _, first = part[0]
                 # A slice that stands alone gains nothing, unless it is a hole or must leave the metadata.
                 if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
                     removed += part
-            # If this group was cut short, add no later groups either. The new slices take the highest of all removed
-            # numbers, so one could get a number from another group and hide the newer slices that stay in this one.
+            # This group was cut, so it must also be the last of the plan.
             if removed and len(group) > limit:
                 break
         if removed:

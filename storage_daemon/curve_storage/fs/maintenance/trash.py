@@ -148,7 +148,8 @@ def find_deletion(
         items = last_deletion(items, max_gap)
         _check_start_is_known(items, path)
         return items
-    # Start at the entry `first_id`. The user has said where the deletion began, so pauses no longer matter.
+    # The user has said where the deletion began, so pauses no longer matter. `select` returns the items up to and
+    # including `first_id`, so its length minus 1 is the index of that entry.
     items = items[len(select(items, path, first_id)) - 1 :]
     if last_id is None:
         _check_end_is_known(items, path)
@@ -214,6 +215,7 @@ async def find_purged(
             # The purged entries are stored by directory, so that is the position in their list.
             after = page[-1].parent
             for entry in page:
+                # The difference is negative for an entry that is newer than `first`, so all of those are recent.
                 is_recent = entry.quota_dir not in whole and _seconds_between(entry, first.entry) <= gap
                 if is_recent and (parent := await directories.find(entry.parent)).is_relative_to(path):
                     found.append(TrashItem(parent / os.fsdecode(entry.name), entry))
@@ -311,7 +313,7 @@ async def restore(
     now = int(metadata.clock.wall() * 1e9)
     # A restored directory gets back its mtime from before the deletion, which restoring its contents must not change
     # again (`keep_parent_mtime`). Each entry has its parent's mtime from just before its removal, so the oldest entry
-    # of each directory has the right one. It comes last here, and wins.
+    # of each directory has the right one. The dictionary keeps the last value for each key, so the oldest must be last.
     newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
     original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}
     directories: dict[PurePosixPath, int] = {}

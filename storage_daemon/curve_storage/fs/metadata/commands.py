@@ -149,14 +149,15 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: Comman
 
     `wall` is the leader's wall-clock time in milliseconds. Errors of `stored` are propagated.
     """
-    # Every write lease causes a conflict, even the sender's own, because its journal must be applied first.
+    # No write lease is bypassed: even the sender's own blocks the command, because its journal must be applied first.
     partition = Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_NO_LEASES)
     if isinstance(command, DropPartition):
         partition.state = PartitionState(dropped=True)
         # The range is deleted before the changes are applied, so the new state is the only key that remains.
         all_keys = (partition.prefix, keys.prefix_end(partition.prefix))
         return CommandOutcome(encode(Reply()), partition.changes(), ranges=(all_keys,))
-    # An import fills a partition from a dump of the metadata, in place of formatting it.
+    # An import fills a partition from a dump of the metadata, in place of formatting it. It returns only the keys that
+    # it has put. `changes()` would add `partition.state`, and so overwrite the state that comes from the dump.
     if isinstance(command, ImportPage):
         return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
     # Formatting must not report success for the target of an import. Even if this partition has been imported
@@ -183,10 +184,12 @@ def _format(partition: Partition, wall: int, command: FormatPartition) -> None:
 
 
 def _live_write_leases(partition: Partition) -> set[int]:
-    """Return the IDs of the write leases whose inodes no reader can have cached, so that no read lease protects them.
+    """Return the IDs of the write leases that have never expired.
 
-    Call this before the command runs, because it may end a lease. A reinstated lease does not count, because readers
-    may have cached its inodes while it had expired.
+    No reader can have cached their inodes, so changes under them need no check for read leases. `Partition.tick` has
+    already removed the expired leases. A reinstated lease was expired for a while, so readers may have its inodes.
+
+    Call this before the command runs, because the command may end a lease.
     """
     return {lease_id for lease_id, lease in partition.state.leases.items() if not lease.reinstated}
 
@@ -235,8 +238,8 @@ def _run_for_session(
             reply = error_reply(command, error)
             partition = _roll_back(stored, partition, wall, reply)
             session = unchanged_session
-            # Only the journal of an expired lease can conflict with a read lease. Reinstate that lease, so that no
-            # other mount touches its inodes, and gets the journal rejected, while it waits.
+            # A read lease blocks this journal, which means that its write lease has expired. If another mount touched
+            # one of its inodes during the wait, the journal would be rejected. Reinstating the lease prevents that.
             if isinstance(command, ReplayJournal) and reply.leased is not None and reply.leased.shared:
                 leases.reinstate(partition, header.session, command.lease, reply.leased.ino)
         result = encode(reply)
@@ -265,6 +268,7 @@ def _roll_back(stored: KeyReader, failed: Partition, wall: int, reply: Reply) ->
 
     A conflict with a read lease is recorded in it. That stops the lease from being renewed, so that a retry succeeds.
     """
+    # The command does not run on this object, so it needs no `bypass_session` to make write leases block it.
     partition = Partition(stored, failed.filesystem, failed.number)
     partition.tick(wall)
     if reply.leased is not None and reply.leased.shared:
@@ -409,9 +413,12 @@ def _execute_mount_command(
             fail(errno.ESTALE)
     if isinstance(command, MaintenanceCommand):
         return _execute_maintenance_command(partition, session, session_id, command)
-    # Make the mount's own leases block the command even if they have expired, as long as their journals are
-    # outstanding. Otherwise it could touch one of their inodes, and the journal would be rejected. `InvalidateInodes`
-    # is exempt, because it is sent between the rejection of a journal and its release.
+    # The keys of `session.journals` are the IDs of the leases that the mount has not released, including expired ones.
+    # All of them must block its command. Otherwise the command could touch an inode of an expired lease, and the
+    # journal would then be rejected, which loses its changes.
+    #
+    # `InvalidateInodes` is exempt. The mount sends it when a journal has been rejected already, and releases that lease
+    # only afterwards.
     if not isinstance(command, InvalidateInodes):
         # The values only name the holder in the conflict that is raised.
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))

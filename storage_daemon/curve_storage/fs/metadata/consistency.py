@@ -326,8 +326,9 @@ class _ConsistencyCheck:
         if not self._partition.state.has_shared:
             return
         record = sharing.find(self._partition, shared_key := sharing.key_of_slice(ino, seq, file_slice))
-        # A record has inline data only after its file has removed the slice. If the file has an equal slice
-        # nevertheless, a compaction has stored it again, and it does not count as a reference.
+        # Count the slice as a reference to its shared record, with one exception. When a file removes a shared inline
+        # slice, the data moves into the record. A compaction may later store a slice with the same sequence number,
+        # offset and data. That slice has the same `shared_key`, but its own copy of the data.
         if record is not None and not record.file_slice.data:
             self._file_references[shared_key] += 1
             if record.quota_dir != inode.quota_dir:

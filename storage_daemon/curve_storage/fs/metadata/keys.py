@@ -13,8 +13,8 @@ its arguments:
     k ino                      the locks of a file
     s session                  a mount's session and its cached replies
     R                          the read leases, and the ranges of inode numbers that are not leased for now
-    u last_open_time ino       an unlinked inode that awaits removal: its W key, if it has one
-    W dir last_open_time ino   the index by quota directory of those that are not small files: who has them open
+    u last_open_time ino       the queue of unlinked inodes that await removal: the inode's W key, or nothing
+    W dir last_open_time ino   an unlinked file by quota directory: the sessions that have it open (note 1)
     m session                  a session that has not ended: its reports of open files
     g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
     f dir ino chunk            a chunk that may need compaction: the version and time of its last change
@@ -27,15 +27,15 @@ its arguments:
     q ino                      a quota directory
     O ino                      a quota directory that is gone, for as long as space is charged to it
     K source clone             the index of the existing quota directories that were cloned or restored from another
-    A partition position       in partition 0, the index of the referrals to other partitions: the name
-    B name                     in another partition, the ticket of a referral that it has accepted
+    A partition position       in partition 0, the index of the referrals (note 2): the name
+    B name                     in another partition, the ticket of a referral that it has accepted (note 2)
     C                          the totals of the other partitions
     z ino                      a directory below a deleted quota directory: the position up to which it is emptied
     S name                     a snapshot
     U id                       a snapshot that is incomplete, temporary or deleted
     G id page                  one page of a snapshot's items
-    H ino session number ver   the references to the objects of a slice that is shared
-    H ino chunk seq digest     the same for an inline slice; the highest bit of `chunk` is set
+    H ino session number ver   the reference counts of a shared slice that has objects (note 3)
+    H ino chunk seq digest     the reference counts of a shared inline slice (note 3)
     V id H-key                 a slice that was removed or written while the snapshot was being taken
     X id                       a snapshot that has been removed
     F ino                      a quota directory that a restore is filling
@@ -46,6 +46,13 @@ its arguments:
     P parent                   the newest entry that was purged from a directory
     d id                       a deleted quota directory in the trash
     b                          the ID of the import that fills, or has filled, the partition
+
+Notes:
+1. W finds the files whose removal frees objects. Small files may be inline and have none, so they are left out.
+2. A *referral* is an entry of the root directory that leads to another partition. Its *ticket* is a number that is
+   higher than that of every earlier referral, so that a delayed command can be recognized.
+3. `session`, `number` and the compaction count `ver` identify the objects. `digest` is a hash of the offset and the
+   data. The highest bit of `chunk` is set, which tells the two forms apart, because no session ID is that high.
 """
 
 from __future__ import annotations

@@ -186,8 +186,9 @@ class RemoteMetadataClient(MetadataClient):
     `timeout` limits each request, in seconds; None retries forever.
 
     Attributes:
-        settled: Returns whether this process has dealt with all requests that the mount's earlier data processes had
-            received. Until then, the metaservers keep their replies to those processes.
+        settled: Returns whether the replies to the mount's earlier data processes are no longer needed. After a crash
+            or an upgrade, the kernel resends its unanswered requests, and each must get its original reply. The
+            metaservers keep those replies until a command reports that this process has dealt with all such requests.
         registration: An idempotent command that starts the session in a partition. It precedes the first request
             there, so that the session does not depend on partitions that it does not use.
     """
@@ -278,16 +279,24 @@ class RemoteMetadataClient(MetadataClient):
         return check_errno(reply, expected)
 
     async def _send_command(self, header: RequestHeader, command: BaseCommand[ReplyT], request_id: int) -> ReplyT:
-        """Send a command under a new sequence number until it is answered, and return the reply."""
+        """Send a command under a new sequence number until it is answered, and return the reply.
+
+        The metaserver recognizes a retry by its number. It caches all replies from `low`, the lowest unfinished number,
+        on. A command that is refused for lack of disk space may wait for long, and would hold `low` back. Its retry
+        therefore gets a new number, unless an earlier attempt may have been applied.
+        """
         sequence = self._sequences[header.partition]
+        # `number` never changes, and identifies the command to `sequence`. `current_number` is the one that is sent.
         number = current_number = sequence.begin()
         attempts: RetryNumbering | None = None
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
+            """Return the header of one attempt.
+
+            `generation` grows with each restart of the data process, so that the metaserver can refuse a replaced one.
+            `failed` is the error of the previous attempt, if there was one.
+            """
             nonlocal attempts, current_number
-            # The metaserver caches all replies from `low`, the lowest unfinished number, on. A command that was refused
-            # for lack of disk space may wait for long, so it takes a new number instead of holding `low` back. The
-            # allocator still knows it by its first number, which is the one to end below.
             if failed is not None:
                 attempts = attempts or RetryNumbering(sequence, number)
                 current_number = attempts.next_after(failed)

@@ -238,10 +238,18 @@ class WriteBehindClient(MetadataClient):
     # ---- Queries
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        """Answer a query from the first source that can, so that the reply includes this mount's unsent changes.
+
+        1. The read cache.
+        2. The local copy, if `ino` is leased.
+        3. The metaserver.
+
+        A reply from 1 or 3 lacks the unsent changes, so `_merge_local_inodes` must correct it.
+        """
         if type(query) is ListDirectory:
             self._removals.on_listing(ino, self.clock.monotonic())
-        # First try the read cache, but not for an inode that may have unsent changes: once a write lease has expired, a
-        # read lease can cover its inodes although their journal is still unsent.
+        # 1. The read cache. Skip it if the inode may have unsent changes: once a write lease has expired, a read lease
+        # can cover its inodes although their journal is still unsent.
         cached = None if self._may_have_unsent_changes(ino) else self.read_cache.answer(ino, query)
         # Even if `ino` is unchanged, the reply to a lookup or listing can contain other inodes that are leased.
         if cached is not None and (not self._leases or self._merge_local_inodes(cached, with_slices=False)):
@@ -251,7 +259,7 @@ class WriteBehindClient(MetadataClient):
         # Only the metaserver can compute the usage or list a directory, so it needs the journaled changes first.
         if type(query) is GetUsage or (type(query) is ListDirectory and self._must_flush_before_listing(ino)):
             await self.flush_journals(ino)
-        # Answer from the local copy of a leased inode, after fetching the directory entry that it may lack.
+        # 2. The local copy. The loop repeats only after it has fetched a directory entry that the copy lacked.
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
                 return check_errno(lease.query(query), expected)
@@ -261,16 +269,17 @@ class WriteBehindClient(MetadataClient):
             if name is not None:
                 await self._fetch_entry(lease, ino, name)
             elif missing != ino:
-                # Only `Lookup` reads a second inode, and it has the same reply type as `GetInode`.
+                # A `Lookup` has found the name, but its inode is not in this lease. `GetInode` has the same reply type.
                 return cast(ReplyT, await self.query(missing, GetInode(missing), expected=expected))
             else:
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
-        # Ask the metaserver. A leaving inode has no local copy to correct the reply with, so send its changes first.
+        # 3. The metaserver. A leaving inode has no local copy to correct the reply with, so send its changes first.
         if any(ino in lease.leaving for lease in self._leases):
             await self.flush_journals(ino)
+        # Unsent changes or a grant in flight can make a reply impossible to correct. A failed round waits for both, so
+        # the next one normally succeeds. The number of rounds has no fixed limit.
         while True:
-            # Repeat the query, after sending the journals, until the reply can be corrected from the local copies.
             unsent = {each for held in self._leases for each in held.unsent_inos()}
             reply = await self.read_cache.fetch(ino, query, expected)
             if self._merge_local_inodes(reply, with_slices=type(query) is GetSlices, unsent=unsent):
@@ -279,8 +288,7 @@ class WriteBehindClient(MetadataClient):
             # The reply may have named a lease whose grant is still on its way here, so wait for that.
             async with self._context_of(ino).acquiring:
                 lease = self._lease_of(ino) if type(query) in _LOCAL_QUERIES else None
-            # The inode was leased while the query was in flight. If the local copy has all its entries or slices, start
-            # again, so that it answers the query.
+            # If the local copy now has all the inode's entries or slices, start again, so that step 2 answers.
             if lease is not None and lease.inodes.by_ino[ino].complete:
                 return await self.query_partition(ino, query, expected=expected)
 
@@ -292,12 +300,22 @@ class WriteBehindClient(MetadataClient):
     def _merge_local_inodes(self, reply: Reply, *, with_slices: bool, unsent: Container[int] = ()) -> bool:
         """Replace leased inodes in a metaserver's reply with their newer local copies.
 
-        The metaserver does not have the changes that are still in the journal. Returns False if the reply cannot be
-        corrected, in which case the query must be repeated. In a reply, `Inode.lease` is the ID of the lease that the
-        metaserver considers held, or 0.
+        Returns False if the reply cannot be corrected, in which case the query must be repeated.
 
-        `with_slices` means that the reply also has slices of the file, which are not replaced. `unsent` has the inodes
-        that had unsent changes when the query was sent.
+        The metaserver's view of each inode is `inode.lease`, a lease ID or 0. This mount's view is `lease`, the lease
+        whose local copy has the inode. The first row that matches applies:
+
+            Case  Metaserver  This mount                       Current inode
+            A     no lease    the inode is in `unsent`         unknown: the reply may predate those changes
+            B     any         the inode is leaving             unknown: its last changes are only in the journal
+            C     no lease    no lease, or no pending entries  the metaserver's
+            D     no lease    a lease with pending entries     unknown: the lease has expired with an unsent journal
+            E     a lease     no lease, or another one         unknown: the grant may still be in flight
+            F     a lease     the same lease                   the local copy
+
+        Args:
+            with_slices: The reply also has slices of the file, which are not replaced.
+            unsent: The inodes that had unsent changes when the query was sent, even if those have been applied since.
         """
         if not isinstance(reply, InodeReply):
             return True
@@ -309,21 +327,15 @@ class WriteBehindClient(MetadataClient):
             if inode is None:
                 continue
             lease = self._lease_of(inode.ino)
-            # The inode had unsent changes, but its lease had ended at the metaserver. The reply may have been computed
-            # before those changes were applied, even if they have been acknowledged by now.
-            if not inode.lease and inode.ino in unsent:
+            if not inode.lease and inode.ino in unsent:  # Case A.
                 return False
-            # The inode has left the local copy, but its last changes are still in the journal.
-            if lease is None and self._may_have_unsent_changes(inode.ino):
+            if lease is None and self._may_have_unsent_changes(inode.ino):  # Case B.
                 return False
-            # Neither side has a lease with pending changes, so the metaserver's inode is current.
-            if not inode.lease and (lease is None or not lease.has_pending_entries):
+            if not inode.lease and (lease is None or not lease.has_pending_entries):  # Case C.
                 continue
-            # The two sides disagree about the lease, so neither copy is known to be current. For example, its grant has
-            # not arrived here yet, or it has expired at the metaserver while its journal is still unsent.
-            if lease is None or lease.id != inode.lease:
+            if lease is None or lease.id != inode.lease:  # Cases D and E.
                 return False
-            newest: Inode = decode_inode(lease.inodes.by_ino[inode.ino].inode)
+            newest: Inode = decode_inode(lease.inodes.by_ino[inode.ino].inode)  # Case F.
             # The slices of an older version of the content must not be returned with the newer inode.
             if with_slices and newest.version != inode.version:
                 return False
@@ -435,7 +447,8 @@ class WriteBehindClient(MetadataClient):
                 or not await self._acquire(missing, ino, self._predict_removals(lease, command))
             ):
                 return None
-            # Only granted leases count towards the limit, because the command must wait for recalls anyway.
+            # `_acquire` has either leased the inode, or only waited for a conflicting lease to end. The wait does not
+            # count towards the limit, because the command would have to wait at the metaserver too.
             if self._lease_of(missing) is not None:
                 acquired += 1
 

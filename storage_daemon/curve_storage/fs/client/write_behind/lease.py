@@ -315,6 +315,7 @@ class HeldLease:
                 self.leaving[ino] = self._applied + len(self._unsent)
         # A change with the ID 0 serves no FUSE request, so the kernel will never ask for its reply again.
         if entry.request_id:
+            # The running coroutine serves that FUSE request, and the callback runs when the coroutine ends.
             self._pending_requests += 1
             eager.add_done_callback(self._on_request_done)
         if len(self._unsent) >= MAX_UNSENT_ENTRIES // 2 or self._unsent_size >= _MAX_UNSENT_BYTES // 2:
@@ -406,6 +407,7 @@ class HeldLease:
         now = self._now()
         count = len(changes)
         last = self.ending and count == len(self._unsent)
+        # The batch starts at the journal's entry `_applied`. With `is_low`, it also asks for more inode numbers.
         reply = await self._context.send(
             ReplayJournal(self.id, self._applied, changes, last, self._context.ino_pool.is_low)
         )

@@ -6,8 +6,11 @@ meantime have higher numbers, and therefore stay on top. `fs.maintenance.policy`
 
 A *chunk* is 64 MiB of a file, and a *slice* is one written range in it. Where slices overlap, the one with the highest
 sequence number wins. The worker reads the slices long before it commits, so the request carries two counters from that
-time: the file's `truncations` and the chunk's *layout*. If either has changed, the request is refused: it could bring
-truncated data back, or name sequence numbers that now belong to other slices.
+time. If either has changed, the request is refused:
+
+- The file's `truncations`. The compaction could bring truncated data back.
+- The chunk's *layout*, a counter that each compaction of the chunk raises. The sequence numbers in the request could
+  now belong to other slices.
 
 A write that may leave a chunk in need of compaction adds it to the list of *changed chunks*, with the file's version.
 The maintenance worker reads that list, and removes the chunks that it has dealt with.
@@ -40,9 +43,9 @@ def compact(partition: Partition, request: Compact) -> Reply:
     Fails with ESTALE if the file was truncated or deleted or the chunk was compacted in the meantime, with EBUSY if the
     file is leased, and with EINVAL if the request is invalid.
     """
-    # A mount with a *lease* on the file changes it locally, and sends a journal of the changes later. That is accepted
-    # even after the lease has expired, as long as the inode still names the lease. `Partition.inode` would clear that
-    # name, but `peek` does not.
+    # A mount with a *lease* on the file changes it locally, and sends a journal of the changes later. A live lease
+    # prevents the compaction. An expired one does not, but its late journal must remain acceptable, so the inode must
+    # keep the lease's ID. Hence `peek`, because `Partition.inode` would clear that ID.
     inode = partition.peek(request.ino) or fail(errno.ESTALE)
     if inode.lease in partition.state.leases:
         fail(errno.EBUSY)
@@ -60,8 +63,8 @@ def compact(partition: Partition, request: Compact) -> Reply:
     # 7, they become 6 and 7. The worker has chosen them so that this hides no slice that stays.
     for seq, file_slice in zip(reversed(request.removed), reversed(request.added), strict=False):
         slices.store_slice(partition, inode, seq, file_slice)
-    # The inode counts the compactions of all its chunks. Storing that number for this chunk alone lets compactions of
-    # different chunks run concurrently without a conflict.
+    # `inode.layout` counts the compactions of the whole file. A chunk's layout is the value of that counter after the
+    # chunk's last compaction. Only the chunk's is compared above, so compactions of different chunks do not conflict.
     inode.layout += 1
     partition.put(keys.key(keys.CHUNK_LAYOUT, inode.ino, request.chunk), inode.layout.to_bytes(8))
     partition.mark_changed(inode)

@@ -16,7 +16,8 @@ A deleted quota directory has no retention period. It is removed directory by di
 immediately. The exception is a *dump*, an exported copy of the metadata, which is usable only while its objects exist.
 It holds back all garbage that arises after it for some time, unless space is short.
 
-Two queues hold the pending work, each sorted by time: the UNLINKED keys for inodes, and the GARBAGE keys for slices.
+Two queues hold the pending work, each sorted by time. Inodes have UNLINKED keys, with the fields (time, inode). Slices
+have GARBAGE keys, with the fields (time, inode, sequence number, layout, quota directory).
 
 A *slice* is the record of one written range of a file, and names the objects with its data. Times are milliseconds on
 the partition's clock, which only commands advance. A *step* is one `CollectGarbage` command. It blocks all other
@@ -150,31 +151,33 @@ def _due_inodes(partition: Partition, limit: int, request: CollectGarbage | GetG
 
     An inode is due if it was last known to be open before a cutoff time. There are three cases:
 
-    - Normally the cutoff is one retention period ago.
-    - With `request.early`, it moves up to just before the time that the reports of all mounts cover. A single mount
-      that stops reporting therefore holds it back.
-    - If a mount has stopped reporting and writers are waiting, newer files are due too, but only in the quota
-      directories of those writers. For these files, the reports of the remaining mounts suffice.
+    1. Normally the cutoff is one retention period ago.
+    2. With `request.early`, it moves up to just before the time that the reports of all mounts cover. A single mount
+       that stops reporting therefore holds it back.
+    3. If a mount has stopped reporting and writers are waiting, newer files are due too, but only in the quota
+       directories of those writers. For these files, the reports of the remaining mounts suffice.
     """
     now = partition.state.clock
     reports = {session: each.reported_until for session, each in sessions.list_open(partition).items()}
     # Every mount has reported which of the files that were unlinked before this time it still has open.
     reported = min([now, *reports.values()])
+    # Case 1. A short retention period can end during a failover, before a mount has been able to report its open files.
+    # The cutoff therefore also waits for the reports, but for no longer than SESSION_TTL.
     cutoff = now - partition.state.retention_ms
-    # A short retention period can end during a failover, before a mount has been able to report its open files. So also
-    # wait for the reports, but for no longer than SESSION_TTL.
     cutoff = min(cutoff, max(reported, now - int(SESSION_TTL * 1000)))
+    # Case 2. The reports alone suffice, however long the retention period is.
     if request.early:
         cutoff = max(cutoff, reported - _OPEN_MARGIN_MS)
     cutoff = max(0, cutoff)
     due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, cutoff), limit)
-    # The third case applies only if the oldest report is older than SESSION_TTL. Otherwise no mount is silent.
+    # Case 3 applies only if the oldest report is older than SESSION_TTL. Otherwise no mount is silent.
     if not (request.early and request.waiting) or reported >= now - SESSION_TTL * 1000:
         return due
     # Writers are waiting for space, but a mount has stopped reporting. Also take the files of their directories that no
     # silent mount is known to have open. The search starts at `cutoff`, because `due` has the older ones. These files
     # come first, because the writers need them.
     silent = {session for session in reports if not sessions.is_alive(partition, session)}
+    # From here on, `reported` leaves out the silent mounts.
     reported = min([now, *(time for session, time in reports.items() if session not in silent)])
     needed = (
         pair

@@ -8,10 +8,15 @@ A request that touches an inode of a live lease gets a `LeaseConflict` and waits
 `fs.metaserver.lease_recall`), sends the rest of its journal and releases the lease. A lease that is not renewed expires
 on the partition's clock.
 
-A journal that arrives after its lease has expired is still applied if no command has touched any of its inodes since;
-touching an inode clears its lease ID. Otherwise the whole batch is rejected, as it is if the holder was out of contact
-beyond its time limit (`MountSession.check_silence`). The holder's own commands wait for its journal. If a late
-journal has to wait for a read lease, so do other mounts' requests for its inodes (see `reinstate`).
+A journal is *late* if it arrives after its lease has expired. It is still applied, with two exceptions in which the
+whole batch is rejected:
+
+- A command has touched one of its inodes since, which clears the inode's lease ID. The holder's own commands cannot
+  cause this, because they wait for the journal.
+- The holder was out of contact beyond its time limit (`MountSession.check_silence`).
+
+Another mount may have taken a read lease on the inodes after the expiry. The late journal must then wait for its end.
+The expired lease is *reinstated* for that time, so that no command touches the inodes.
 
 Each lease is granted a share of every quota that others cannot use, so a journal is never rejected for lack of space.
 
@@ -316,6 +321,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     overlay = _BatchOverlay(stored)
     size = 0
     files = 0
+    # An inode whose usage has changed. It identifies the quota directory, which is the same for all inodes of a lease.
     charged = None
     highest_granted_ino = partition.number << INO_BITS | partition.state.ino_counter
     # All entries add to this dictionary, so that the space counters are updated once for the whole batch.
@@ -335,9 +341,8 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
         overlay.update(step.keys)
         size += step.added_bytes
         files += step.added_files
-        # All inodes of a lease are in one quota directory, so any of them tells which one to charge.
         charged = step.charged or charged
-    # Take over the entries' changes before charging, or they could overwrite the quota directory's charged record.
+    # Copy the entries' keys first. They could otherwise overwrite the record that `charge_quota` updates.
     partition.keys.update(overlay.changes)
     if charged is not None:
         # The lease's share has covered this growth, and the mount has acknowledged it, so the limits are not checked.

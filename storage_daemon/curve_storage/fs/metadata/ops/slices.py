@@ -85,12 +85,16 @@ def write(partition: Partition, request: Write) -> InodeReply:
     size = inode.size
     _add_slices(partition, inode, request.slices)
     is_charged = inode.links > 0 or inode.open_unlinked
+    # `reserving_session` is set if the mount has reserved quota for this write, and has already acknowledged it. The
+    # write must then not fail, even if a compaction (`layout`) has made the reservation too small.
+    #
+    # A file is charged for its stored bytes, but at most for its size. Take a sparse file of 10 MiB:
+    # 1. It stores 12 MiB, mostly overwritten, and is charged 10 MiB. The mount reserves nothing for writes within it.
+    # 2. A compaction leaves 4 MiB, and lowers the charge to that. The mount does not know.
+    # 3. A write of 1 MiB within the file raises the charge to 5 MiB.
     if inode.layout and is_charged and partition.reserving_session:
-        # This write relies on a reservation, and the file has been compacted at some time. A file is charged for its
-        # stored bytes, including overwritten ones, but at most for its size. A mount therefore reserves nothing for
-        # writing within a file that has reached that limit. If the file is sparse, a compaction may since have lowered
-        # the charge without the mount's knowledge, so that this write raises it again. The write is already
-        # acknowledged, so what it adds within the old size (`within_size`) is charged without a check of the quota.
+        # This is the growth of the charge if the file had kept its old size, 1 MiB in the example. It is charged
+        # unchecked, and added to `before`, so that `charge` below checks and charges only the rest.
         within_size = inode.allocated_after(size, 0) + inode.xattr_bytes - before
         partition.charge_quota(inode, within_size, checked=False)
         before += within_size
@@ -306,9 +310,9 @@ def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None
     # A slice that starts at or beyond the end of the file overwrites no data, so appending needs no scan.
     for chunk in sorted({file_slice.offset // CHUNK_SIZE for file_slice in slices if file_slice.offset < inode.size}):
         prefix = keys.key(keys.SLICE, inode.ino, chunk)
-        # A mount with a write lease runs this code too, and must remove the same slices as the metaserver. A slice
-        # above INLINE_LIMIT is inline in the mount's journal, but has objects when it reaches the metaserver. Testing
-        # the length makes both take the same branch.
+        # The short scan is for small inline writes beyond the file's first INLINE_LIMIT bytes (temporarily inline).
+        # The length is tested too, because a mount with a write lease runs this code and must take the same branch as
+        # the metaserver. A longer slice is inline in the mount's journal, but has objects at the metaserver.
         if all(new.is_temporarily_inline and new.length <= INLINE_LIMIT for new in slices):
             # A database commit waits for this scan, so it reads only the last few sequence numbers. Over the whole
             # chunk, RocksDB would have to skip the deletion markers of all the slices that compaction has removed.
@@ -392,17 +396,21 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
 def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: int = MAX_INT64) -> int:
     """Zero a file's bytes from `start` to `end`, chunk by chunk from the back, as far as one command may go.
 
-    A truncation passes the file's present `size`, and makes the result the new one. The limit keeps an unfinished step
-    from enlarging the file to a chunk boundary.
+    Returns the offset that the work has reached. A truncation makes it the file's new size.
 
-    Returns:
-        The offset from which the range is now zero, but at most `size`. It equals `start` when the work is done.
+        Result                Meaning
+        `start`               The whole range is zero.
+        a chunk's start       The range is zero from there on. Another step must handle the earlier chunks.
+        a chunk's start + 1   That chunk reads as zeros too, but another step must remove its remaining slices.
+
+    `size` is not part of the range. It only caps the last two results: a truncation passes the file's present size, so
+    that an unfinished step does not enlarge the file.
     """
     if start >= end or not inode.last_slice_seq:
         return start
     inode.truncations += 1
     first = keys.key(keys.SLICE, inode.ino, start // CHUNK_SIZE)
-    # Everything in the range from the start of this chunk on is zero already.
+    # `chunk` is the lowest chunk that has been handled, so each scan looks below it. It starts just beyond the range.
     chunk = (end - 1) // CHUNK_SIZE + 1
     dropped = 0
     while last := partition.scan(first, keys.key(keys.SLICE, inode.ino, chunk), 1, backwards=True):
@@ -414,8 +422,7 @@ def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: 
         chunk_start = chunk * CHUNK_SIZE
         covers_chunk = start <= chunk_start and _chunk_end(chunk) <= end
         if covers_chunk and _thin_out_chunk(partition, inode, chunk):
-            # The chunk reads as zeros, but still has slices for another step to remove. Its start may equal `start`,
-            # which would mean completion, so report one byte more.
+            # The chunk's start may equal `start`, which would mean completion, so report one byte more.
             return min(chunk_start + 1, size)
         dropped += _zero_in_chunk(partition, inode, chunk, max(start, chunk_start), min(end, chunk_start + CHUNK_SIZE))
     return start

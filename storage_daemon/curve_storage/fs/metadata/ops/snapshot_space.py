@@ -1,23 +1,30 @@
 """Add up what the snapshots of a quota directory hold. `fs.snapshots.admission` compares that with the limits.
 
-*Held* bytes are those that only snapshots keep, because the files have overwritten or deleted them. They still count
-after their quota directory has been deleted: for the clone that inherits them (see `successors`), and for the
+Snapshots cost space when the files overwrite or delete data that a snapshot still refers to. That cost remains after
+the quota directory has been deleted. It then counts for the clone that inherits it (see `successors`), and for the
 directory's tenant, which is usually a namespace (see `trash_shares`).
 
-A quota directory's `SpaceUsage` has these figures: `live` is what applications can read in its files, `shared` is the
-part of its own data that snapshots or clones refer to as well, and `borrowed` is the part that it reads from the source
-of which it is a clone. `held` counts the slices of data that only snapshots refer to, and `snapshot_metadata` is the
-size of the snapshots' own records. `held_bytes` is the sum of those two, plus the part of `shared` that is known to be
-unreadable in the files. The reply's `held` is this sum. The store's *room* is its free space plus the space by which it
-can grow.
+A quota directory's `SpaceUsage` has these figures:
 
-The admission check refuses another snapshot in three cases, for which `describe` provides the figures:
+    live                What applications can read in its files.
+    borrowed            The data of its files that another directory owns, because this one is a clone.
+    shared              Its own slices that both its files and snapshots or clones refer to.
+    held                Its own slices that snapshots refer to, and its files no longer do.
+    snapshot_metadata   The snapshots' own records.
+    held_bytes          The cost of its snapshots: `held + snapshot_metadata + max(0, shared - live)`.
 
-- `held` plus `inherited`, which is what snapshots hold of the clone's deleted sources, exceeds the directory's limit.
+The last term covers partly overwritten or truncated slices, to which the files still refer. If a file of 10 MiB is
+truncated to 4 MiB after a snapshot, `held` is 0, `shared` is 10 MiB and `live` is 4 MiB, so the term is 6 MiB.
+
+The admission check refuses another snapshot in three cases. `reply` is the result of `describe`, and `reply.held` is
+the directory's `held_bytes`, not its `held`.
+
+- `reply.held` plus `inherited`, the cost of the clone's deleted sources, exceeds the directory's limit.
 - `held_by_deleted`, the total for the tenant's deleted directories, exceeds `deleted_limit`. That limit is left at
   None, which skips the check, if the directory has no size or its own limit already covers the total.
-- `held + min(held, unshared)` exceeds `store_room`. The next snapshot is expected to hold as much again, but it can
-  only come to hold the `unshared` data, to which no snapshot or clone refers yet.
+- `reply.held + min(reply.held, unshared)` exceeds `store_room`, the store's free space plus the space by which it can
+  grow. The next snapshot is expected to cost as much again, but it can only come to hold the `unshared` data, to which
+  no snapshot or clone refers yet.
 """
 
 from __future__ import annotations
@@ -40,6 +47,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     unshared = max(0, own.live - own.shared - own.borrowed)
     reply = SnapshotSpaceReply(directory=directory, held=own.held_bytes, unshared=unshared)
     # Subtract what the directory still reads from its deleted sources, because its quota already covers that.
+    # `borrowed` also includes data of sources that still exist, in which case `inherited` comes out too low.
     reply.inherited = max(0, successors.inherited_bytes(partition, directory) - own.borrowed)
     if (room := space.room(partition)) is not None:
         # Adding up the space that the worker could free reads every quota directory, so it is done only if it can
