@@ -126,7 +126,8 @@ def select(curve: Curve, request: Request, find_uid: Callable[[str], str] = lamb
     for namespace, candidates in sorted(by_namespace.items()):
         chosen, warnings = claim_backups.choose(candidates)
         _warn(warnings)
-        # This includes the backups that the request excludes, which may be all those of the present tenant.
+        # A namespace may have been deleted and created again for another tenant. To notice that, `_check_tenant` needs
+        # all backups under this namespace's name, even those that the request excludes.
         related = [each for each in backups if (each.namespace, each.cluster) == (namespace, candidates[0].cluster)]
         live_uid = find_uid(namespace)
         for each in chosen:
@@ -166,15 +167,19 @@ def _check_tenant(restore: Restore, backups: Sequence[ClaimBackup], live_uid: st
 def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, bool], request: Request) -> None:
     """Look up the StorageClass and any existing PVC for each restore, and update its result accordingly.
 
+    The command may be repeated after an interruption, and a schedule may have made newer backups in between. A PVC
+    that is still being restored then keeps its older backup. The PVCs that do not exist yet get the newer ones, and a
+    warning says so if that mixes block PVCs of different instants.
+
     `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
     """
     classes = {each.name: each for each in kubectl.list(StorageClass)}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
-    # For each namespace, a backup other than the chosen one from which an earlier command has restored a block PVC.
+    # For that warning: by namespace, an older backup from which an earlier command has restored a block PVC.
     earlier: dict[str, ClaimBackup] = {}
     for each in restores:
         if claim := claims[each.namespace].get(each.backup.name):
-            # A schedule may have made a later backup since an interrupted command created the PVC.
+            # Find the backup from which the existing PVC was created.
             sources = {claim_backups.source_name(backup, each.namespace): backup for backup in each.history}
             source = sources.get(_source_of(claim), each.backup)
             if source != each.backup and not source.shared:

@@ -114,10 +114,13 @@ class LostNodeRecovery:
             task.cancel()
 
     async def _release_evicted(self, inventory: NodeInventory) -> None:
-        """Deregister from the MDS the fenced file system mounts of nodes that returned before their recovery finished.
+        """Release the evicted mounts of nodes that returned before their recovery finished.
 
-        Only then are their pods detected as having dead mounts. The kubelet must have renewed its Lease too, because
-        after an MDS leader change every node appears to have sent a recent heartbeat.
+        An evicted mount no longer works, so its pods must be recreated. `dead_mounts` does that, but only once the MDS
+        has stopped listing the mount.
+
+        A heartbeat does not prove that a node has returned, because after an MDS leader change every node appears to
+        have sent one. The kubelet must have renewed its Lease too.
         """
         dead = [(node, each) for node in inventory.nodes.values() for each in node.mounts if each.id in self._evicted]
         self._evicted = {mount.id: self._evicted[mount.id] for _, mount in dead}
@@ -184,6 +187,8 @@ class LostNodeRecovery:
         used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in node_pods)}
         # No other node can take over a local volume, and fencing it would wait for the lost node's own disk.
         local = {volume.id for volume in held.volumes if is_local_pool(volume.pool)}
+        # From here on, `plan` only shrinks. What cannot be fenced or deleted drops out, and waits for the next attempt.
+        # `mounts` is filtered to match.
         plan = pod_policy.plan(node_pods, (used | attachments.keys()) - local, {each.filesystem for each in mounts})
         mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         if plan.volumes or mounts or plan.moved:

@@ -136,7 +136,9 @@ class Reconciler:
             drills=[drill for each in before.drills if (drill := await self._drills.follow(each))],
             request=before.request,
         )
-        # The admission policy lets only these unbound PVCs, which expect no replicated data, bind to any volume.
+        # Kubernetes can bind a PVC to an existing PersistentVolume without asking the guard. The Helm chart therefore
+        # installs an admission policy, which refuses to bind a waiting PVC to the wrong volume. That policy exempts
+        # `ordinary_claims`, the unbound PVCs that expect no replicated data.
         status = status.model_copy(update={"ordinary_claims": claims.list_ordinary_claims(status, observed)})
         problem = ""
         try:
@@ -179,7 +181,15 @@ class Reconciler:
         return site
 
     async def _observe(self, spec: ReplicationSpec, site: pb.Replication, before: SiteStatus) -> Observed:
-        """Read this site's PVCs, replicated volumes and StorageClasses."""
+        """Read this site's PVCs, replicated volumes and StorageClasses.
+
+        These fields of the result are keyed by the name of the PVC:
+
+        - `claims` (`found` below) has every PVC of the namespace.
+        - `sources` has `spec.csi` of the PersistentVolume of each relevant *bound* PVC. It is not a `SharedSource`.
+        - `replicas` has this site's block volume for each replicated PVC. It is a whole volume, not a Raft replica.
+        - `shared` has the shared PVCs as the primary has described them.
+        """
         kube = self._kube
         cluster = await self._backend.cluster_id()
         found = await self._list_by_name(PersistentVolumeClaim, spec.claims.namespace)
@@ -221,8 +231,8 @@ class Reconciler:
     ) -> list[ClaimStatus]:
         """Add to each shared PVC the backup from which it would be restored now.
 
-        The results of the searches are cached. They are discarded periodically, after a change of the role and for a
-        new request, so that a promotion does not restore an outdated backup.
+        Searching the bucket may cost money, so the results are cached. The cache is cleared periodically. It is also
+        cleared for a new request and after a change of the role, so that a promotion restores no outdated backup.
         """
         request = before.request
         is_primary = site.role == pb.ROLE_PRIMARY
@@ -231,16 +241,20 @@ class Reconciler:
             self._next_backup_check = self._clock.monotonic() + _BACKUP_CHECK_SECONDS
             self._backups.clear()
         earlier = {each.name: each for each in before.claims}
-        # A forced promotion is in progress, which must succeed even if the bucket does not answer.
+        # A forced request at a standby is taken for a failover, because a standby has no primary role to give up. A
+        # failover must succeed even if the bucket does not answer, so its searches get a timeout.
         is_failover = request and request.is_running and request.force and before.role != "Primary"
 
         async def complete(entry: ClaimStatus) -> ClaimStatus:
             if entry.shared is None:
                 return entry
             last = earlier.get(entry.name, entry)
-            # At a site that was already the primary in the previous round, a PVC that is not bound is waiting for
-            # CreateVolume to restore `last.backup`. That may have begun, so the backup must not change any more. A PVC
-            # that was bound in the previous round has been served here since, and needs a new search.
+            # A restore must keep the backup with which it may have begun. The backup is therefore chosen as follows:
+            #
+            #   At a standby                            Search. Nothing is restored yet.
+            #   In the first round as the primary       Search, to get the newest backup for the restore.
+            #   Later, Bound now or in the last round   Search. The PVC has had its data, so that restore is over.
+            #   Later, Bound in neither round           Keep `last.backup`. CreateVolume may be restoring it.
             is_restoring = is_primary and before.role == "Primary" and "Bound" not in (entry.state, last.state)
             if last.backup and is_restoring:
                 return entry.model_copy(update={"backup": last.backup, "backup_time": last.backup_time})
@@ -265,8 +279,9 @@ class Reconciler:
         listed = await client.list_backups(volume_path=source.path)
         found = [each for each in listed if each.cluster_id == source.cluster and each.state == backups_pb2.STATE_DONE]
         if source.final:
-            # The description that names this backup is frozen once the demotion has begun. A repeated demotion saves
-            # later writes in another backup, which can therefore be found only by its name.
+            # A user can demote a demoted site again, to save files that were written to its shared PVCs since. That
+            # makes a newer `final-...` backup. But only a primary can change the description, so `source.final` still
+            # names the first one. The newer ones are found by their names.
             final = await client.rpc.Get(backups_pb2.BackupRef(backup=source.final))
             later = [each for each in found if each.name.startswith("final-") and each.created_ms > final.created_ms]
             found = [final, *later]
@@ -377,6 +392,7 @@ class Reconciler:
         # The list is strict, because a demotion begins as soon as no pod seems to use a PVC.
         async for pod in self._kube.list(Pod, namespace, strict=True):
             for name in pod.claim_names:
+                # Only a bound PVC is in `sources`.
                 if name in observed.sources and (not pod.has_ended or observed.find_directory(name)):
                     found[name] = pod.name
         return found

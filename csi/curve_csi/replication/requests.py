@@ -51,9 +51,14 @@ def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     # A drill changes no role. A demotion that has started its backups has begun, and they may take long.
     if request.action not in ROLES or request.backups:
         return False
-    # The service may have accepted a call whose reply was lost, and such a request must be followed to its end. A
-    # forced request has copied the site's force token, which permits one forced change and is then replaced. A
-    # different token therefore shows that it was used. An unforced request has none, so only its role is compared.
+    # The service may have accepted the change although its reply was lost. The request is then still Preparing, but it
+    # has begun and must not expire. The desired role shows this. A forced request must also have used up its token,
+    # because an unforced one may have asked for the same role:
+    #
+    #   Request            Its token                          The tokens differ
+    #   unforced           ""                                 always, because the site's is never empty
+    #   forced, not sent   a copy of the site's               no
+    #   forced, accepted   the site's previous one            yes
     is_accepted = site.desired_role == ROLES[request.action] and request.force_token != site.force_token
     # `started` is 0 if the time of the request is not known.
     is_overdue = 0 < request.started < now - EXPIRY_SECONDS
@@ -156,16 +161,27 @@ def _check_demotion(
 ) -> tuple[Step, str]:
     """Check the preconditions of a demotion.
 
-    A planned demotion requires that the other site can take over with all data. A forced one gives up this site's newer
-    writes, so it is held back if this site looks like the one that should stay primary.
+    A forced demotion gives up this site's newer writes, so its checks guard against a command to the wrong site. They
+    apply to a *working* primary, which is neither superseded, failing nor changing its role:
+
+    - The other site must be a primary too.
+    - The pods of block PVCs must have stopped. At any other site, the demotion fences them instead.
+
+    A planned demotion must lose no write:
+
+    - This site must not be superseded.
+    - At a primary, every bound PVC must be replicated, and the other site must be able to take over.
+    - At a primary, the pods of block PVCs must have stopped, so that the final point has all their writes.
+
+    In both cases the pods of shared PVCs must have stopped, because nothing can fence them.
     """
     # Only a PVC that is bound to a PersistentVolume has data that the other site could miss.
     bound = [each for each in claims if each.bound_to]
-    # This site is a primary that is neither superseded, failing nor changing its role.
     is_working = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)
     if request.force:
         if is_working and site.peer_role != pb.ROLE_PRIMARY:
             return "wait", "the other site is not primary. Check the kubeconfig context, or omit --force"
+    # The remaining branches are for a planned demotion.
     elif site.phase == pb.PHASE_SUPERSEDED:
         return "fail", "the other site has been promoted since. Use --force, which keeps the newer writes in snapshots"
     elif site.role == pb.ROLE_PRIMARY and (problems := describe_problems(bound, "Unsupported", "Conflict")):
@@ -173,9 +189,6 @@ def _check_demotion(
     # The handover is checked only before a demotion has begun, and not when the request is repeated.
     elif site.role == site.desired_role == pb.ROLE_PRIMARY and (reason := _check_handover(site, claims)):
         return "wait", reason
-    # The pods of shared PVCs must always stop, because nothing can fence them. Those of block PVCs must stop for a
-    # planned demotion of a primary, whose final point must have all writes. A forced demotion fences them instead,
-    # except at a working primary: running pods there suggest that the command was meant for the other site.
     must_stop_all = is_working if request.force else site.role == pb.ROLE_PRIMARY
     for each in claims:
         if each.name in pods and (each.shared or must_stop_all):

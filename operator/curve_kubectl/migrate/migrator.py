@@ -124,9 +124,9 @@ class Migrator:
             if name and name not in volumes and (volume := self._user.get(PersistentVolume, name)):
                 volumes[name] = volume
 
+        # `found` is (the source PersistentVolume, the record of the migration).
         # Read the destination before the PVC. If Kubernetes binds the two in between, a patch that is based on this
         # observation carries an outdated version of the volume and fails, instead of undoing the binding.
-        # `found` is the pair of the source and its record.
         if found := find_migration(labelled):
             add_volume(found[1].destination)
         manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
@@ -162,7 +162,8 @@ class Migrator:
         target_class = observed.classes.get(self._request.to_class)
         if source is None or target_class is None:
             return False
-        # Most migrations need no running controller, so it is looked up only when a command is run.
+        # `in_controller` returns a function that runs a command in the controller's pod. The lambda delays the search
+        # for that pod until a command is run, because most migrations need none.
         encryption = Encryption(lambda *words: self._curve.in_controller(self._curve.list_driver_pods())(*words))
         is_encrypted = encryption.is_volume_encrypted(source, observed.classes.get(class_of(source)), self._drivers)
         return is_encrypted and not encryption.is_class_encrypted(target_class)
@@ -173,7 +174,8 @@ class Migrator:
             owner = self._user.call(
                 lambda kube: kube.get_owner(reference["apiVersion"], reference["kind"], reference["name"], namespace)
             )
-        # Keep an owner that cannot be read, for example because the suspended operator serves its conversion webhook.
+        # An owner that cannot be read is kept. For example, the application's own operator is suspended for the
+        # migration, and may be what serves the conversion webhook of the owner's kind.
         except CurveError:
             return False
         return owner is None or owner.uid != reference["uid"] or owner.is_deleting
@@ -249,7 +251,8 @@ class Migrator:
 
     def _pause_after(self, error: CurveError, succeeded: float) -> None:
         """Wait before a failed request is repeated, or raise its error if there has been no success for long."""
-        # Before a record has been seen there is nothing to finish, so a missing permission is reported at once.
+        # A final error is one that is not retried. A missing permission is final until the record of a migration has
+        # been seen, because there is nothing to finish yet.
         is_final = self._is_new_command and isinstance(error, PermissionDenied)
         if is_final or time.monotonic() - succeeded > _RETRY_SECONDS:
             raise type(error)(f"{error.where}: {error.what}", todo=error.todo or HOW_TO_CONTINUE) from error

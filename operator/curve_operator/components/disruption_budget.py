@@ -70,7 +70,8 @@ class _Availability:
         domains: The failure domain of each daemon.
         down: The daemons without a ready pod.
         degraded: The domains in which replicas are unavailable.
-        otherwise_healthy: Whether all replicas outside those domains are healthy.
+        otherwise_healthy: Whether nothing but the `degraded` domains speaks against an eviction. For a pool, all other
+            replicas must be healthy. For etcd, it must not have two voters, because the quorum then needs both.
     """
 
     domains: Mapping[str, _Domain]
@@ -103,6 +104,7 @@ def plan_budget(context: PlanContext, plan: Plan) -> None:
 def compute_budget(context: PlanContext) -> Budget:
     """Return how many daemons may be evicted now, and which ones are exempt from the limit."""
     known = match_daemon_ids(context.observed)
+    # Each item is one group of daemons that replicate among themselves: etcd, or a single pool.
     components: list[_Availability] = []
     for name in pinned_components(context.settings):
         if name == "etcd":

@@ -117,6 +117,13 @@ def objects(context: PlanContext) -> list[Manifest]:
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     """Plan the members' StatefulSets and ConfigMap, and at most one membership change.
 
+    The steps are:
+
+    1. Store the member list. A membership change is postponed until the stored list is up to date.
+    2. Roll out the StatefulSets. Running members restart only if the quorum can spare one.
+    3. Make the membership change, unless it has to wait for a stricter PodDisruptionBudget.
+    4. Report members that share a node, and the quorum.
+
     The result says whether etcd serves, and whether all members run with the desired configuration.
     """
     settings = context.settings
@@ -164,16 +171,17 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     trust = _trust(context)
     # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
     placed = [each for each in membership.members if each.node or not context.etcd.uses_host_paths]
-    # Count voters that respond too, because Kubernetes can leave a running pod unready after its node recovers.
+    # This count only decides about restarts. It covers learners too. A voter that responds counts even if its pod is
+    # unready, because Kubernetes can leave it so after its node recovers, which would block the rollout.
     ready = sum(
         context.etcd.is_ready(each) or (each.votes and each.name in observed.etcd.statuses)
         for each in membership.members
     )
     members = len(membership.members)
-    # `gate` says why no running member may be restarted now. Two voters are treated like a change in progress, because
-    # restarting either would lose the quorum.
+    # `gate` says why no running member may be restarted now.
     gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
-    # `known` means that etcd has answered in this reconcile.
+    # Restarts also wait during a membership change, and with two voters, where a restart would lose the quorum. This
+    # protects a working quorum, so it applies only if one has answered in this reconcile (`known`).
     if observed.etcd.known and (change or len(membership.voters) == 2):
         gate = gate or "the etcd membership is changing"
     secrets = [observed.get(Secret, settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
@@ -190,8 +198,8 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,
     )
-    # If etcd does not have two voters yet but will after this change, wait until the PodDisruptionBudget that forbids
-    # their eviction is stored.
+    # Make the change, unless it leads to two voters and the budget that forbids their eviction is not stored yet.
+    # `etcd_has_two_voters` means "now or after the change". With `!= 2` voters now, it means "after the change".
     if change is not None and not (
         context.etcd_has_two_voters and len(membership.voters) != 2 and _budget_changes(plan)
     ):
@@ -207,6 +215,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         plan.spread += (
             [SpreadProgress(MOVING, "etcd members that share a node are being moved, one at a time")] if moving else []
         )
+    # Unlike `ready` above, this counts only voters with a ready pod, as the EtcdReady condition does.
     quorum = 2 * count(context).ready > len(membership.voters)
     _report(context, plan, waiting, quorum=quorum)
     return Progress(quorum, done and certified and len(placed) == members)
@@ -254,8 +263,7 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
 def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
     """Return the ConfigMap with the member list and the flags that a member uses when it starts without data.
 
-    The flags are not in the pod template, because changing them would restart the pod. A member that must not start
-    without data is given no peers from which it could learn its identity, so it exits.
+    The flags are not in the pod template, because changing them would restart the pod.
     """
 
     def peers(members: tuple[Member, ...]) -> str:
@@ -263,8 +271,13 @@ def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
 
     files = {member_list.KEY: membership.to_json()}
     for each in membership.members:
-        # `start` is "new" to bootstrap etcd, "existing" to join it, and empty for a member that has run before. Such a
-        # member would return without the votes and entries that it has acknowledged.
+        # A member that has run before must not start without its data. It would have forgotten the votes and entries
+        # that it has acknowledged. etcd has no state that means "do not start", so the peers express that:
+        #
+        #   `start`      State      Peers         Without data, the member
+        #   "new"        new        all members   bootstraps etcd
+        #   "existing"   existing   all members   joins etcd
+        #   ""           existing   only itself   exits, because it has run before
         files[f"{each.name}.state"] = each.start or "existing"
         files[f"{each.name}.peers"] = peers(membership.members if each.start else (each,))
     return manifests.config_map(settings, settings.etcd_service, NAME, files)

@@ -57,7 +57,7 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
     identities = match_daemon_ids(observed)
     retired = {name for name, each in identities.items() if each.id in observed.mds.retired}
     blocker = "" if observed.mds.known else f"the MDS is unreachable ({observed.mds.error})"
-    # The snapshotclone service is also unready while its bucket is, which says nothing about the new settings.
+    # The snapshotclone service is not waited for. An outage of its bucket makes it unready, even with good settings.
     if plan.updating or not all(each.done for name, each in earlier.items() if name != snapshotclone.NAME):
         blocker = "the other daemons must be updated first"
     daemons = chunkserver.daemons_of(context.settings)
@@ -98,9 +98,11 @@ class _Rollout:
     Attributes:
         nodes: The node of each chunkserver.
         running: The chunkservers that are up.
-        restarted: The time of the restart of those that have not recovered from it.
+        restarted: The chunkservers that have *not yet recovered* from a restart, with its time. One may be down, or
+            be running without serving all its copysets.
         starting: Those of `restarted` that are still waited for.
-        outdated: The running chunkservers that need a restart and can have one.
+        outdated: The running chunkservers that need a restart and can have one. Those that are down are not listed,
+            because they get new settings without waiting for a turn.
         usable_nodes: The nodes that can start a new pod. The others get their turn when they are back.
         tainted_nodes: The nodes on which only a taint prevents a necessary restart.
     """
@@ -129,7 +131,8 @@ class _Rollout:
 
     def choose_restarts(self, *, is_blocked: bool) -> set[str]:
         """Return the chunkservers to restart now, which are normally the outdated ones of a single node."""
-        # A chunkserver that has not recovered gets newer settings at once, because they may be the fix.
+        # One that runs but has not recovered from its last restart skips the queue, because the newer settings may be
+        # the fix.
         unrecovered = {name for name in self.outdated if name in self.restarted}
         if unrecovered or is_blocked:
             return unrecovered
@@ -184,7 +187,15 @@ def _report_rollout(plan: Plan, rollout: _Rollout, blocker: str) -> None:
 def _plan_rollout(
     context: PlanContext, plan: Plan, desired: Mapping[str, Manifest], retired: set[str], blocker: str
 ) -> None:
-    """Plan the StatefulSets, and restart the running chunkservers one node at a time."""
+    """Plan the StatefulSets, and restart the running chunkservers one node at a time.
+
+    `plan_rollout` is called for each chunkserver alone. One whose settings have changed is treated as follows:
+
+        Running and in `due`   It restarts, because its `gate` is empty.
+        Running, not in `due`  It waits behind its `gate`. `serving` ensures that even if its pod looks unready.
+        Down                   It is updated at once, whatever the `gate`. That interrupts nothing, and may fix it.
+        State unknown          It waits, because it may be running.
+    """
     observed = context.observed
     rollout = _observe_rollout(context, desired, retired)
     blocker = rollout.find_blocker() or blocker
@@ -193,8 +204,8 @@ def _plan_rollout(
     restarted = rollout.restarted | dict.fromkeys(due, context.now.isoformat(timespec="seconds"))
     for name, manifest in desired.items():
         manifest["metadata"]["annotations"][names.ANNOTATION_RESTARTED] = restarted.get(name, "")
-        # The throwaway plan shares the list of actions but not that of waits, so that the cluster does not wait for a
-        # chunkserver that is down. The choice was made above, so each one is rolled out alone, behind its own gate.
+        # The cluster must not wait for a local chunkserver that is down. The temporary Plan appends to the real list of
+        # actions, but whatever it is told to wait for is discarded.
         plan_rollout(
             Plan(actions=plan.actions),
             "local chunkserver",
@@ -220,7 +231,7 @@ def _has_recovered(context: PlanContext, name: str) -> bool:
         return False
     times = filter(None, map(ready_since, observed.pods_of(name)))
     is_stable = any(context.now - since >= replica_server.CATCH_UP_DELAY for since in times)
-    # Copysets that are unhealthy only because another disk of the pool is down do not count against this one.
+    # The pool may have another disk that is down. Its copysets are excused, but all others must be healthy.
     return is_stable and observed.mds.is_otherwise_healthy(view.pool)
 
 

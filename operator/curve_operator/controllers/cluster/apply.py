@@ -171,9 +171,10 @@ async def _apply_action(
             scale = {"spec": {"replicas": replicas}}
             await kube.patch(StatefulSet, name, settings.namespace, scale)
         case StoreAuthority(authority=authority):
-            # `action.secret` is empty for the main CA. `authority` is None if the CA does not exist yet or its key is
-            # lost. A new one is then generated, whose bundle keeps the lost CAs (`retired`), so that the daemons'
-            # certificates stay valid.
+            # `action.secret` names a CA other than the main one, and is both its name and that of its Secret. If it is
+            # empty, the CA is the main one. That is named after the cluster and stored in `ca_secret`.
+            # `authority` is None if the CA does not exist yet or its key is lost. A new one is then generated. Its
+            # bundle keeps the lost CAs (`retired`), so that the daemons' certificates stay valid.
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
             name = action.secret or settings.ca_secret
             # A replacement that is under way must also get rid of those lost CAs. With a new CA, drop the record of its
@@ -181,14 +182,17 @@ async def _apply_action(
             progress = _replacement_annotation(observed.get(Secret, name) if authority else None)
             await _write_secret(kube, settings, name, "ca", values, progress)
         case IssueCertificate():
+            # The Secret always gets the current bundle. `keep` decides what else it holds:
+            #
+            #   None                 a new certificate and key
+            #   (certificate, key)   the existing ones
+            #   two empty values     nothing else
             if action.keep is None:
                 # If the old certificate is dated in the future, some clock is wrong. The new one then lasts as long as
                 # the old one would have, so that it is valid whichever time is right.
                 old = data(observed.get(Secret, action.secret), "tls.crt")
                 pair = tls.issue(action.authority, action.common_name, list(action.sans), now, replaces=old)
             else:
-                # `keep` is the existing certificate and key, so only the bundle changes. Both are empty for a Secret
-                # that holds nothing but the bundle.
                 pair = tls.KeyPair(*action.keep)
             values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
             values = {key: value for key, value in values.items() if value}

@@ -51,9 +51,13 @@ def plan_etcd_ca(
         trusted = dict.fromkeys(pem for item in existing.values() for pem in split_pem(data(item, "ca.crt")))
         plan.add(StoreAuthority(None, "the etcd CA does not exist yet", tuple(filter(tls.is_parsable, trusted)), name))
         return
-    # If all Secrets were lost, the new CA has no retired ones, and has signed the members' certificate at once. Members
-    # that still run with the lost CA then refuse the operator, so the state of etcd is not `known`. A rolling restart
-    # cannot help, so they are restarted together. Other outages also get here, but `_plan_restart` spares their pods.
+    # Recover from the loss of all Secrets. The running members then trust only the lost CA, and refuse every new
+    # certificate. A rolling restart cannot help, so they restart together. These are the signs:
+    #
+    #   - The Secrets have only the new CA: it has signed the members' certificate, and none is retired.
+    #   - etcd does not answer the operator (`observed.etcd.known` is False).
+    #
+    # An ordinary outage shows the same signs, but `_plan_restart` spares pods that are newer than the CA.
     trusts_one_ca = tls.is_signed_by(data(existing[etcd.NAME], "tls.crt"), etcd_ca) and not etcd_ca.retired
     if trusts_one_ca and not observed.etcd.known:
         _plan_restart(observed, name, plan)
@@ -67,12 +71,14 @@ def plan_etcd_ca(
     step, reason = tls.rotate(etcd_ca, name, now, hold=awaits_restarts or is_being_replaced)
     if reason:
         plan.add(StoreAuthority(step, reason, secret=name))
+    # `started` means that every member was started with the bundle of that CA, and so trusts it.
     started = members_trust(observed, step)
     for component, sans in desired:
         cert = data(existing[component], "tls.crt")
         key = data(existing[component], "tls.key")
-        # A CA that has replaced a lost one must not sign before every member has restarted with it. While `known` is
-        # False, a certificate from a retired CA is therefore kept. One from the current CA needs no such exception.
+        # This `known` is unrelated to `observed.etcd.known`. It means that the current CA is safe to sign with: all
+        # members trust it, or it has signed this certificate already. Otherwise it may have just replaced a lost CA,
+        # and members would refuse its certificates. `renewal_reason` then accepts one from a retired CA.
         known = started or tls.is_signed_by(cert, etcd_ca)
         cause = (
             tls.renewal_reason(cert, step, sans, now, known=known) if cert and key else "the certificate does not exist"

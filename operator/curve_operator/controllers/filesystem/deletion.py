@@ -1,15 +1,17 @@
 """Plan the deletion of a file system: what blocks it, and the order of the teardown.
 
-A finalizer keeps the resource until `plan_teardown` has finished. The deletion is *confirmed* if an administrator has
-accepted the loss of data with an annotation. Unless the file system uses S3, its objects are on block volumes, one for
-each of its stores. Other file systems may depend on those: the ones in `sharing` were created in them, and `guests`
-were given one as a further store. A *restore* is that of a metadata backup, after which the volumes may hold file
-systems that the MDS does not know.
+A finalizer keeps the resource until `plan_teardown` has finished. Anything that would be lost blocks the deletion,
+until an administrator *confirms* it with an annotation.
 
-`observed.reported` is what the cluster has answered. Its `record` is whichever file system has this name in the MDS,
-and `own_record` returns that only if it has this resource's store and cluster. `observed.volume` is the volume of the
-first store. `is_from_other_cluster` means that the file system was created in an earlier cluster of the same name,
-which counts as gone.
+Unless the file system uses S3, each of its object stores is on a block volume, which is deleted with it. Other file
+systems may have data there. Both kinds block an unconfirmed deletion:
+
+    Kind        Relation to these stores                    After a confirmation
+    `sharing`   It was created in one of them.              It is deleted too.
+    `guests`    It was given one as an additional store.    It stays, but loses its data in that store.
+
+`observed.reported` is what the cluster has answered. Its `record` is whichever file system has this name in the MDS.
+`own_record` returns that only if it is this resource's. `observed.volume` is the volume of the first store.
 """
 
 from __future__ import annotations
@@ -52,9 +54,8 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
         found.append(f"{len(others)} other file system(s) use the same object store: {names.abbreviate(others)}")
     if guests := sorted({name for each in reported.guests.values() for name in each}):
         found.append(f"{len(guests)} other file system(s) have data in its stores: {names.abbreviate(guests)}")
-    # The MDS may not know everything that is on the volumes, because an older backup of etcd was restored. Either the
-    # volume's label or this resource's status shows that it once held the file system, or the restore has reported file
-    # systems that it has no record of.
+    # After a *restore* of an older metadata backup, the volumes may hold file systems that the MDS does not know.
+    # Either this one is missing although it once existed, or the restore has found some without a record.
     if observed.has_orphaned_data:
         found.append(f"{observed.store_description} may hold the file system's data, but the MDS has no record of it")
     elif reported.found_filesystems and observed.volume:
@@ -69,7 +70,8 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
 def find_deletion_blockers(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
     """Return a message for everything that blocks the deletion. An empty list means that it may proceed.
 
-    If the cluster is gone, only the pods are removed, so no data can be lost and nothing blocks.
+    If the cluster is gone, only the pods are removed, so no data can be lost and nothing blocks. An earlier cluster
+    of the same name (`is_from_other_cluster`) counts as gone.
     """
     if desired.confirmed or observed.cluster_resource is None or observed.is_from_other_cluster:
         return []
@@ -108,7 +110,7 @@ def plan_teardown(
     )
     if is_cluster_reached:
         record = observed.own_record(desired.store)
-        # File systems that share its store would lose their data, so they are deleted too.
+        # `guests` are not deleted. If there are any, the administrator has confirmed the loss of their data here.
         to_delete = [*reported.sharing, *([record] if record else [])]
         # Label the volume first. Without the label, the next reconcile would take a volume whose file system is gone
         # for lost data, and block the deletion.
@@ -117,14 +119,14 @@ def plan_teardown(
                 LabelVolume(desired.name, observed.volume.id, DELETED, "the file system is about to be deleted")
             )
         for each in to_delete:
-            # A file system's data objects are normally deleted one by one. That is skipped for the stores on this
-            # resource's volumes (for which `store_number` is not None), because those are deleted as a whole, and their
-            # object servers may not be running. If all its stores are of that kind, or if its creation is unfinished
-            # and may never have reached a store, no objects are deleted at all. The last argument below lists the
-            # stores to skip otherwise.
+            # Deleting a file system normally deletes its data objects one by one. That is needless in a store on this
+            # resource's volumes, which are deleted whole. It could also hang, if the object servers are not running.
+            # `locations` maps the ID of each store to its URL, and `store_number` recognizes this resource's URLs.
             stores_on_volumes = tuple(
                 key for key, at in each.locations.items() if own_store and desired.store_number(at) is not None
             )
+            # `leave_objects` skips all stores. That also applies to an unfinished creation, which may never have
+            # reached its store.
             leave_objects = len(stores_on_volumes) == len(each.locations) or each.state == "creating"
             plan.calls.append(
                 DeleteFilesystem(
@@ -132,14 +134,19 @@ def plan_teardown(
                     leave_objects,
                     desired.confirmed,
                     "the CurveFilesystem is being deleted",
+                    # The individual stores to skip.
                     () if leave_objects else stores_on_volumes,
                 )
             )
         if to_delete:
             plan.wait_for(f"file system {names.abbreviate([each.name for each in to_delete])} to be deleted")
             return
-    # Without a confirmation, an error has already blocked the deletion in `find_deletion_blockers`. With one, the MDS
-    # gets some time to return, so that a short outage leaves no data behind.
+    # From here on, there are three cases:
+    #
+    #   The cluster was reached    The file system is deleted. Delete the pods and the volumes.
+    #   The cluster is gone        Delete only the pods.
+    #   The MDS is unreachable     The deletion is confirmed, or it would have been blocked. Wait for MDS_TIMEOUT, so
+    #                              that a short outage leaves no data behind. Then delete only the pods.
     waited = now - parse_time(observed.resource.metadata.deletion_timestamp)
     if reported.error and observed.cluster_resource is not None and waited < MDS_TIMEOUT:
         plan.wait_for(reported.error)
@@ -153,7 +160,8 @@ def plan_teardown(
             text += (
                 f"; {observed.store_description} also remains: use `curve volume release`, then `curve volume delete`"
             )
-        # An MDS that is merely unreachable would have blocked an unconfirmed deletion, so the cluster itself is gone.
+        # Without a confirmation, the cluster must be gone. Nobody has given up the data, so the advice on deleting it
+        # is replaced.
         if own_store and not desired.confirmed:
             text = (
                 f"the cluster is gone, so {observed.store_description} is kept. "

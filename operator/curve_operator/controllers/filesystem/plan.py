@@ -9,7 +9,8 @@ administrator can *adopt* it, which registers it under its name again.
 
 `observed.reported` is what the MDS and the metaservers say now, and its `record` is the MDS's file system of this name.
 `observed.status` is what earlier reconciles have stored in the resource. Without S3, the object store is on a block
-volume, `observed.volume`. Its data is *orphaned* if it belongs to a lost file system.
+volume. Its data is *orphaned* if it belongs to a lost file system. `observed.volume` is that volume, but is None if it
+has been renamed. There can therefore be orphaned data without `observed.volume`.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
         # A resource that has created nothing yet must not begin to do so in a cluster that is being deleted.
         if holds_lost_data and not desired.paused and (started or not cluster_deleting):
             # Keep the object store running. Adopting the file system reads from it, and deleting the resource removes
-            # it.
+            # it. `observed.cluster` is set here, because only an answer of its MDS can show that data is orphaned.
             _plan_store(desired, observed, now, plan)
         return plan
     if desired.paused:
@@ -77,7 +78,8 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
     if observed.cluster is None or (cluster_error and not started):
         return plan
     store_condition = _plan_store(desired, observed, now, plan)
-    # A condition that is True only reports a missing standby pod, which holds nothing up.
+    # `store_condition` is False if the store does not work, and only that is a `store_problem`. It is True if the store
+    # works but lacks a standby pod, and None if there is nothing to report.
     store_problem = None if store_condition is None or store_condition.ok else store_condition
     # A file system of this name in another object store is not this resource's.
     record = observed.own_record(desired.store)
@@ -88,7 +90,8 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
     # creation: an existing file system continues with the credentials that the MDS already has.
     if observed.options is None:
         _add_condition(plan, ConditionUpdate("CredentialsRead", False, "BadSecret", observed.options_error))
-    # A problem of the store is always reported, but StoreReady becomes True only once the file system exists.
+    # Report the worst that applies: a problem, a missing standby, or a healthy store. The last two make StoreReady
+    # True, so they are reported only once the file system exists.
     if store_problem is not None or created:
         _add_condition(
             plan, store_problem or store_condition or ConditionUpdate("StoreReady", True, "Reachable", desired.store)
@@ -121,7 +124,7 @@ def make_plan(desired: FilesystemSettings, observed: ObservedFilesystem, now: da
 def _plan_store(
     desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
 ) -> ConditionUpdate | None:
-    """Plan the finalizer and the object store, and return the StoreReady condition if it has a problem to report."""
+    """Plan the finalizer and the object store, and return StoreReady if the store is down or lacks a standby."""
     assert observed.cluster is not None
     if names.FILESYSTEM_FINALIZER not in observed.finalizers:
         finalizers = (*observed.finalizers, names.FILESYSTEM_FINALIZER)

@@ -48,7 +48,11 @@ def plan_volume(
         )
     # Round up to whole GiB.
     size = -(-parse_size(desired.spec.object_server.size) // GiB) * GiB
-    # `reported.volume` is whatever is at the path. `observed.volume` is set only if that is this file system's.
+    # Three volumes must be told apart:
+    #
+    #   reported.volume   whichever volume is at the path
+    #   observed.volume   the same volume, but only if it is this file system's
+    #   reported.stray    this file system's volume, if it is elsewhere or in the trash
     if reported.volume is None:
         return _plan_missing(desired, observed, size, plan)
     volume = observed.volume
@@ -91,8 +95,10 @@ def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
             f"volume {path} with the file system's data is gone. If a restore has found it (curve metadata status): "
             f"curve metadata adopt ID {shell_word(path)}; otherwise delete this resource"
         )
+    # `first` is an extra step for the administrator. It is empty unless another volume occupies the path.
     first = f"rename the other volume at {path}, then " if observed.reported.volume else ""
     if stray.trashed:
+        # If the path is occupied, the deleted volume is named by its ID instead.
         which = stray.id if first else path
         return (
             f"volume {path} with the file system's data was deleted. Before it is purged: "

@@ -37,7 +37,12 @@ from curve_operator.controllers.snapshot_schedule.plan import SnapshotClass
 from curve_operator.controllers.snapshot_schedule.retention import Ages, timestamp
 
 ANNOTATION_KEEP = f"{names.GROUP}/keep-deleted-days"
-"""The `keepDeletedDays` of the schedule unless that is the default. Any value other than a number prevents expiry."""
+"""How long an abandoned snapshot is kept. This copy of the schedule's `keepDeletedDays` outlasts the schedule.
+
+    "" (no annotation)        DEFAULT_KEEP_DELETED_DAYS
+    a number                  that many days
+    FOREVER, or other text    no expiry
+"""
 ANNOTATION_ABANDONED = f"{names.GROUP}/abandoned-days"
 """DAYS/TIME: the snapshot had been abandoned for DAYS at TIME. Days are counted one by one, because clocks can jump."""
 ANNOTATION_NEVER_EXPIRE = f"{names.GROUP}/never-expire"
@@ -152,7 +157,8 @@ class Selection:
 class SweepPlan:
     """The changes that one search for abandoned snapshots makes to VolumeSnapshotContents.
 
-    `annotate` has the new annotations by the content's name, where None removes one. `expired` are those to delete.
+    `annotate` has the new annotations by the content's name, where None removes one. `expired` are those to delete
+    now, whether or not they have `LABEL_EXPIRED`.
     """
 
     annotate: dict[str, dict[str, str | None]] = field(default_factory=dict)
@@ -199,7 +205,7 @@ def plan_sweep(
         keep = _keep_of(selection.observed, each)
         # This stays empty, which removes the annotation and resets the count, unless the snapshot is abandoned now.
         abandoned = ""
-        # An empty value stands for the default. Any other value that is not a number prevents expiry.
+        # The test passes for a number and for "". The "0" serves only to let "" pass, and is not a number of days.
         if _DAYS.fullmatch(keep or "0") and _is_abandoned(selection, classes, managed, each):
             days, time = _count_days(each.abandoned, Ages(now))
             abandoned = f"{days}/{time}"
@@ -220,27 +226,38 @@ def _is_expiry_confirmed(content: Content, minimum_days: int, ages: Ages) -> boo
 
     The schedule has decided from the VolumeSnapshot, which a tenant can influence, so the content is checked too.
     """
-    # The backup is complete, so it goes at once only if the schedule has expired it as "ready". The label "failed"
-    # means that it has completed since, or that a tenant has provoked an error, so it waits like any abandoned one. The
-    # minimum age is checked again with the content's class, because a tenant can change that of the VolumeSnapshot.
+    # `content.expired` is the value of `LABEL_EXPIRED`: the state of the VolumeSnapshot when the schedule deleted it.
+    # `content.ready` is the state of the backup now.
+    #
+    #   Backup now   Label      Deleted at once?
+    #   complete     "ready"    Yes, at the minimum age. A tenant may have changed the VolumeSnapshot's class.
+    #   complete     "failed"   No. It has completed since, or a tenant has provoked the error.
+    #   incomplete   either     Yes. Nothing is lost.
+    #   either       none       No.
     if content.ready:
         return content.expired == "ready" and ages.has_reached(content.created, minimum_days)
-    # The backup has never completed, so nothing is lost.
     return bool(content.expired)
 
 
 def _keep_of(observed: Observed, content: Content) -> str:
-    """Return the value that `ANNOTATION_KEEP` should have."""
+    """Return the value that `ANNOTATION_KEEP` should have.
+
+    That depends on the label of the VolumeSnapshot that names its schedule:
+
+        `label`   Meaning                                     Result
+        ""        A tenant has removed the label to keep it.  FOREVER
+        a name    The schedule exists.                        its `keepDeletedDays`, or "" for the default
+        a name    The schedule is gone.                       the recorded value
+        None      The VolumeSnapshot is gone.                 the recorded value
+    """
     label = observed.labels.get(content.uid)
-    # The VolumeSnapshot exists, but somebody has removed the schedule's label in order to keep it.
     if label == "":
         return FOREVER
+    # No schedule is named "", so the lookup finds nothing if `label` is None.
     days = observed.keep_days.get((content.namespace, label or ""))
     if days is None:
-        # The schedule or the VolumeSnapshot is gone, so the recorded value stays, with one exception. Suppose that a
-        # tenant removes the label, a sweep records FOREVER, and the tenant puts the label back. The schedule may then
-        # expire the VolumeSnapshot before the next sweep has cleared FOREVER. A schedule expires only what has its
-        # label, so `expired` proves that the exemption is over.
+        # A recorded FOREVER is outdated if a schedule has expired the snapshot. A schedule expires only what has its
+        # label, so the tenant must have put that back since the last sweep.
         return "" if content.expired and content.keep == FOREVER else content.keep
     return "" if days == DEFAULT_KEEP_DELETED_DAYS else str(days)
 

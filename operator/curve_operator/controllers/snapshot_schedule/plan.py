@@ -114,7 +114,9 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
         changes.update(phase="Suspended", message="spec.suspend is true", next_schedule_time=None)
         return SchedulePlan(status.model_copy(update=changes))
 
-    # After a jump of the clock, all ages count from now, so that nothing expires early. The status remembers that time.
+    # `Ages` measures how old a snapshot is, but never from before its second argument, `ages.restarted`. That is the
+    # time at which the clock was last seen to jump, so a jump makes nothing expire early. `ages.sort_key` orders
+    # snapshots by their run, oldest first.
     ages = Ages(now, timestamp(now) if _has_clock_jumped(status, now) else status.ages_restart_time or "")
     # Snapshots of an earlier class are left alone, so that local snapshots never displace backups.
     histories: dict[str, list[ScheduledSnapshot]] = defaultdict(list)
@@ -133,8 +135,7 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     # future means that the clock has jumped back, and must not hold up the schedule.
     if timestamp(due) > previous or ages.is_future(previous):
         run, create = _start_run(resource, observed, busy, due)
-    # A user requests a run by changing an annotation. It must cover every PVC, so it waits until none is busy. The
-    # digests in its names depend on the annotation and the previous run, so that a reused value yields new names.
+    # A user requests a run by changing an annotation. It must cover every PVC, so it waits until none is busy.
     elif request and request != status.started_request and not busy:
         run, create = _start_run(resource, observed, busy, now, f"{request}/{run}")
         changes.update(started_request=request)
@@ -168,7 +169,17 @@ def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
 def _start_run(
     schedule: CurveSnapshotSchedule, observed: Observed, busy: Collection[str], time: datetime, request: str = ""
 ) -> tuple[str, list[Manifest]]:
-    """Return the time of a run and the VolumeSnapshots that it still lacks. `request` identifies a requested run."""
+    """Return the time of a run and the VolumeSnapshots that it still lacks.
+
+    An interrupted round may have created some of them already. They are found by the digest in their names, which
+    comes from `key`. The key must therefore be the same in every round that attempts the run.
+
+                    Scheduled run        Requested run
+        `time`      when it was due      now, which differs in each round
+        `request`   ""                   ANNOTATION/PREVIOUS-RUN, so that a reused annotation yields new names
+        `key`       `time`               `request`
+        `run`       `time`               `time` of the first round that created a VolumeSnapshot
+    """
     key = request or timestamp(time)
     # The names of a scheduled run are predictable. A VolumeSnapshot that was made in advance under one of them has
     # older data, and must not pass for its result. A requested run has no fixed time to compare with.
@@ -177,7 +188,7 @@ def _start_run(
     digests = {claim: _digest(schedule.name, claim.volume, key) for claim in observed.claims}
     by_digest = {each.name.rpartition("-")[2]: each for each in observed.snapshots if each.created >= earliest}
     existing = {claim: by_digest[digest] for claim, digest in digests.items() if digest in by_digest}
-    # A requested run that an earlier round has begun keeps its original time.
+    # For a scheduled run, `if request` empties the generator, so the default applies.
     run = min((each.run for each in existing.values() if request), default=timestamp(time))
     missing = sorted(claim for claim in observed.claims if claim not in existing and claim.volume not in busy)
 

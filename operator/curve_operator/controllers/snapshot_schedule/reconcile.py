@@ -118,9 +118,18 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     """Find the snapshots that no schedule manages any more, count their age, and delete those that have expired.
 
     This also deletes the data of backups that a schedule has expired. Raises the first error.
+
+    The steps are:
+
+    1. List the VolumeSnapshots, the schedules and the bound volumes.
+    2. List the contents, and select those that may be abandoned or have outdated annotations.
+    3. Find out which classes each schedule still manages.
+    4. Let `abandoned.plan_sweep` decide, and then annotate and delete.
+
+    A snapshot that is taken between steps 1 and 2 looks abandoned in this sweep. That is harmless, because only whole
+    days count towards its expiry.
     """
-    # The contents are listed after the other objects; `abandoned.Observed` explains why that race is harmless.
-    # `labels` has the name of the schedule, or "", for the UID of every VolumeSnapshot that exists.
+    # The keys of `labels` are the UIDs of all VolumeSnapshots. Each value is the name of its schedule, or "".
     try:
         labels = {
             item.uid: sys.intern(item.metadata.labels.get(plan.LABEL_SCHEDULE, ""))
@@ -132,6 +141,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     specs = await _list_specs(kube)
     bound = {each.handle for each in (await _list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(labels, {key: spec.keep_deleted_days for key, spec in specs.items()}, bound)
+    # To bound its memory, the selection keeps a random sample if there are too many. Later sweeps get the others.
     selection = abandoned.Selection(observed, random.Random())
     # A strict list fails on an object that cannot be decoded, instead of skipping it. Such a content might refer to the
     # backup of another one, as the content for a restore does, and that backup must then be kept.
@@ -141,15 +151,17 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     specs = await _list_specs(kube)
     selection.observed = replace(observed, keep_days={key: spec.keep_deleted_days for key, spec in specs.items()})
     classes: dict[str, plan.SnapshotClass] = {}
-    # For each class, these are the classes that a schedule which names it manages: itself and its companion.
+    # A schedule names one class, but manages the snapshots of its companion too. `covered` maps the one to both.
     covered: dict[str, list[str]] = {}
     for name in selection.class_names:
         # The snapshots of a class that is missing or invalid are kept.
         with suppress(NotFound, InvalidArgument):
             found, missing = await _get_classes(kube, name)
             classes[name] = _parse_class(found[name])
+            # `missing` names a companion that does not exist. Otherwise it is "", which matches no class.
             covered[name] = [*found, missing]
-    # None leaves all snapshots of a schedule alone, because it is suspended or its classes are not known here.
+    # `managed` maps each schedule to the classes whose snapshots it expires itself, so the sweep must skip them. None
+    # makes the sweep skip all its snapshots, because it is suspended or its classes are not known here.
     managed = {
         key: None if spec.suspend else covered.get(spec.volume_snapshot_class_name) for key, spec in specs.items()
     }
@@ -270,16 +282,22 @@ async def _reconcile(
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
     # The snapshots of a run come first, because the driver waits only briefly for the members of a set.
     failure = await _attempt_all([partial(_create, kube, each) for each in planned.create])
-    # The run stays due unless all its VolumeSnapshots exist, so the next round tries again.
+    # A failed step is retried by not recording it in the status. The two steps are independent:
+    #
+    #   Error           Step                                  Fields that keep their old values
+    #   failure         creating the snapshots of the run     those in `undone`, so the run stays due
+    #   later_failure   marking, expiring and annotating      `observed_generation`, so an edit still counts as new
     undone = before.model_dump(include={"last_schedule_time", "started_request"}) if failure else {}
     changes = [partial(_mark, kube, namespace, *each) for each in planned.mark.items()]
     expired = set(planned.delete)
     changes += [
         partial(_expire, kube, namespace, each, observed) for each in observed.snapshots if each.name in expired
     ]
-    # A sweep copies `keepDeletedDays` to the contents, where it outlasts the schedule. But the namespace may be deleted
-    # right after an edit or a run, before the next sweep, so record it now on the newest backup of each PVC. After a
-    # run, that matters only if the default would keep the backup for too short a time.
+    # `keepDeletedDays` must outlast the schedule, so sweeps copy it to the contents. But the namespace may be deleted
+    # before the next sweep. The value is therefore recorded now, on the newest ready snapshot of each PVC:
+    #
+    #   - After an edit, because the value may have changed.
+    #   - After a run, if it exceeds the default. The new contents have no value yet, and so would get the default.
     has_succeeded = planned.status.last_successful_time != before.last_successful_time
     is_edited = resource.metadata.generation != before.observed_generation
     if is_edited or (has_succeeded and spec.keep_deleted_days > DEFAULT_KEEP_DELETED_DAYS):
@@ -288,7 +306,6 @@ async def _reconcile(
         record = {abandoned.ANNOTATION_KEEP: str(spec.keep_deleted_days)}
         changes += [partial(_patch_content, kube, each, annotations=record) for each in newest.values()]
     later_failure = await _attempt_all(changes)
-    # An edit counts as observed only when it has been recorded, so the next round tries again.
     generation = before.observed_generation if later_failure else resource.metadata.generation
     status = planned.status.model_copy(update={"observed_generation": generation})
     if failure := failure or later_failure:
