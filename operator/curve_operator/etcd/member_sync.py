@@ -93,17 +93,21 @@ def sync_members(context: EtcdContext) -> MemberList:
     if settings.etcd.external:
         return MemberList()
     membership = member_list.load_or_rebuild(settings, observed)
-    # Start from the initial members unless something shows that etcd has been deployed: a pool, a StatefulSet, or a
-    # member that was seen running. The last is for a resource that is restored from a backup, which has no status and
-    # may be created before its StatefulSets. It does not count if a new `etcd-members` annotation asks for other
-    # members (see `data_adoption`).
+    # The cluster is in one of three situations:
+    #
+    #   etcd was deployed   The MDS has served   Members
+    #   no                  -                    the initial ones
+    #   yes                 no                   the stored list, or `_resume_bootstrap` if there is none
+    #   yes                 yes                  the stored or rebuilt list
+    #
+    # A pool, a StatefulSet or `has_run` shows that etcd was deployed. A resource that was restored from a backup may
+    # have only `has_run`. A new `etcd-members` annotation (`told` is the hash of the applied one) overrides that.
     is_annotation_applied = member_list.annotation_hash(settings) in ("", membership.told)
     has_run = any(each.seen for each in membership.members) and is_annotation_applied
     if not membership.members or not (observed.status.pool_created or observed.workloads("etcd") or has_run):
         return _initial_members(context, membership)
-    # Without a pool or a cluster ID, the MDS has never served. If the stored list is missing too, `membership` was
-    # rebuilt from the StatefulSets. It may then be incomplete, and allows no member to start without data, so etcd
-    # could never bootstrap.
+    # A pool or a cluster ID shows that the MDS has served. Without a stored list, `membership` was rebuilt from the
+    # StatefulSets. A rebuilt list lets no member start without data, so an interrupted bootstrap could never finish.
     if not (observed.status.pool_created or observed.cluster_id or member_list.load_stored(settings, observed)):
         membership = _resume_bootstrap(context, membership)
     if observed.etcd.known:
@@ -197,8 +201,15 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
         member = replace(member, start="")
     are_others_alive = all(context.is_alive(each) for each in membership.members if each is not member)
     needed = not are_others_alive or len(membership.voters) < context.settings.etcd.count
-    # A member that responds without being alive has lost only its kubelet. It counts as down, and so is replaced in
-    # time, unless it is `needed`: another member is down or missing, and etcd cannot spare one that still votes.
+    # Whether the member counts as `alive` for its timeout:
+    #
+    #   Pod ready   etcd process responds   Node ready   Alive
+    #   yes         -                       -            yes
+    #   no          yes                     yes          yes
+    #   no          yes                     no           only if `needed`
+    #   no          no                      -            no
+    #
+    # In the third row only the kubelet is lost. The member still votes, so it is kept while etcd cannot spare it.
     alive = context.is_alive(member) or (needed and member.name in view.statuses)
     # For a learner, the timeout runs until its promotion, even if it is alive.
     if (alive and member.votes) or not view.known:
@@ -208,9 +219,10 @@ def _update_downtime(context: EtcdContext, membership: MemberList, member: Membe
     if not context.uses_host_paths and node is None:
         cordoned = any(each.unschedulable for each in context.observed.nodes)
     # A cordon suggests maintenance, for which `next_change` may allow a longer timeout. The time starts again when the
-    # cordon changes, or a member would be overdue as soon as its node is uncordoned. It also never runs from before the
-    # current quorum formed.
+    # cordon changes, or a member would be overdue as soon as its node is uncordoned.
     since = member.down_since if cordoned == member.cordoned else None
+    # A member that is down since 10:00 counts from 10:20 if the quorum formed only then. The result is never in the
+    # future, and is the present time for a member that has just gone down.
     since = min(max(since, _quorum_since(context, membership) or since), context.now) if since else context.now
     return replace(member, down_since=since, cordoned=cordoned)
 

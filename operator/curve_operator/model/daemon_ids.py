@@ -44,10 +44,10 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     running_names = {daemon_id: name for name, daemon_id in running.items()}
 
     def missing(daemon_id: int) -> int:
-        """Return the ID that should count as absent for a daemon that last had `daemon_id`, or 0 if none is absent.
+        """Return the ID of the disk that is really absent, for a daemon that last had `daemon_id`, or 0 if none is.
 
-        This is normally `daemon_id` itself. If that disk now runs under another daemon's name, for example because
-        device names have changed, the absent disk is the one that it displaced.
+        Device names can change, so that disk may now run under another daemon's name. It has then displaced the disk of
+        that daemon, and the search continues with the displaced one.
 
         Suppose that daemon A had ID 1 and B had ID 2. Disk 2 fails, and after a reboot disk 1 has its device name, so B
         runs with ID 1 and A is down. `missing(1)` is then 2, which becomes the ID of A.
@@ -64,6 +64,8 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
         # Only an ID that no daemon had before is a new disk. Disks that have swapped names do not replace anything.
         if name in running and running[name] not in all_recorded:
             replaces.append(recorded_ids.get(name, 0))
+        # `left` has the old IDs that still await retirement. An old disk may be running under another name, and must
+        # not be drained then. `missing` substitutes the disk that it displaced.
         left = (each for each in map(missing, replaces) if each and each not in observed.mds.retired)
         found[name] = DaemonIds(running.get(name) or missing(recorded_ids.get(name, 0)), tuple(dict.fromkeys(left)))
     return found

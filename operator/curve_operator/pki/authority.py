@@ -36,8 +36,9 @@ CLOCK_SKEW = timedelta(days=1)
 _SKIPPED_OVERLAP = CA_OVERLAP + CLOCK_SKEW
 """How much further the new CA of a replacement is backdated.
 
-Leaves of a retired CA are reissued only when the current CA is older than CA_OVERLAP (see `renewal_reason`), and nodes
-follow the same rule. In a replacement the pods have confirmed their trust, so the CA is made to look that old at once.
+Leaves move to a new CA only once it is CA_OVERLAP old, so that all peers trust it. In a replacement the pods confirm
+their trust instead, so the CA is made to look that old at once. Nodes apply the same rule by their own clocks. With
+CLOCK_SKEW added, the CA looks old enough on a slow clock too.
 """
 
 
@@ -102,7 +103,8 @@ def activate_upcoming(authority: Authority) -> Authority:
 def rotate(authority: Authority, cluster: str, now: datetime, *, hold: bool = False) -> tuple[Authority, str]:
     """Return the CA after the next rotation step, and the reason for the step, which is "" if none is due.
 
-    With `hold`, the caller waits for the pods instead of the clock, and the only step is the repair of wrong dates.
+    `hold` suspends the steps that the clock triggers, because the caller waits for the pods instead. Wrong dates are
+    still repaired.
     """
     # A CA that was created while the clock was ahead is not valid yet, and neither is anything that it has signed.
     if any(is_premature(pair.cert, now) for pair in (authority.current, authority.upcoming) if pair):

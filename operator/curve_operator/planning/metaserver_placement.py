@@ -52,12 +52,15 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
         }
         removed = tuple(item for item in existing if item.name not in on_claims)
         return replace(layout, metaservers=tuple(on_claims.values()), metaservers_removed=removed)
+    # Step 1: find the `locations` at which metaservers may run.
     locations = _listed_locations(desired, known) if desired.nodes else _chunkserver_locations(layout)
     allowed = set(desired.nodes) or {location.node for location in locations}
+    # The real zone of each node. A server is named after its node (n1) only in a real zone, and otherwise n1-zone1.
     own = {location.node: location.zone for location in locations if location.server == location.node}
     # These metaservers were drained and deleted. Their directories still hold old data, and are never used again.
     released = set(observed.status.metaservers_released)
-    # Existing metaservers are kept first, because they hold data.
+    # Step 2: choose which existing metaservers stay. They come before new ones, because they hold data. The choice
+    # narrows from `held` (on an allowed node) to `separate` (one per node, if possible) to `slots` (at most `count`).
     held = [slot for slot in _existing_slots(observed) if slot.node in allowed and slot.name not in released]
     # Only new metaservers need a node that exists and matches the selector, so `held` is not filtered.
     selector = desired.pods.node_selector.items()
@@ -73,7 +76,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     first = {slot.node: slot for slot in reversed(held)}
     separate = [slot for slot in held if slot is first[slot.node] or not has_enough_nodes]
     slots = _cap(desired.count, separate, own)
-    # Each missing metaserver gets the best location, and the first directory there that no other one has or had.
+    # Step 3: add the missing metaservers. Each gets the best location, and a directory there that was never used.
     while len(slots) < desired.count and (location := _next_location(locations, slots, desired, known, own)):
         used = released | {slot.name for slot in (*held, *slots)}
         paths = (f"{desired.directory}/meta{index}" for index in itertools.count())
@@ -84,6 +87,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
             continue
         name = names.metaserver_name(settings.name, location.node, path)
         slots.append(Slot(name, location.node, _directory(path), location.zone, location.server))
+    # Step 4: report the result. `crowded` has the nodes that are still shared, which causes a warning.
     crowded = [node for node, count in sorted(Counter(slot.node for slot in slots).items()) if count > 1]
     notes = [f"several metaservers share node {node}: file systems may be lost with it" for node in crowded]
     kept = {slot.name for slot in slots}
@@ -92,6 +96,7 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
         metaservers=tuple(sorted(slots, key=lambda slot: (slot.node, slot.disk.path))),
         metaservers_removed=tuple(item for item in existing if item.name not in kept),
         meta_zones=own,
+        # The metaservers that step 2 dropped because their node has a better one.
         crowding=frozenset({slot.name for slot in held if slot not in separate} & {item.name for item in existing}),
         missing_nodes=tuple(dict.fromkeys((*layout.missing_nodes, *(n for n in desired.nodes if n not in known)))),
         notes=(*layout.notes, *notes),
@@ -186,8 +191,12 @@ def _next_location(
     zones = Counter(_zone(slot, own) for slot in slots)
     nodes = Counter(slot.node for slot in slots)
     servers = {slot.server for slot in slots}
-    # In a real zone, the server name is a node name. The second test therefore excludes the server n1 while that node
-    # still has metaservers under names such as n1-zone1.
+    # A location is free if its server has no metaserver. Suppose that node n1 has one, as the server n1-zone1:
+    #
+    #   Server     Free   Reason
+    #   n1-zone1   no     It is in `servers`.
+    #   n1-zone2   yes    No node has this name, so its count in `nodes` is 0.
+    #   n1         no     A server in a real zone stands for the whole node, and `nodes["n1"]` is 1.
     free = [location for location in locations if location.server not in servers and not nodes[location.server]]
     # Every server is taken and the zones are covered, but a copyset would still lack members, so servers are shared.
     if not free and len(slots) < desired.replicas and len(zones) >= desired.zones:

@@ -245,14 +245,14 @@ class _ScaleInPlanner:
         """Plan the next step in emptying a disk: start its drain, or retire it if it is offline and empty."""
         mds = self._observed.mds
         pool = mds.pool(view.pool)
+        # Whether every copyset that could use this disk has a leader. Only leaders report a copyset's members, so a
+        # leaderless one may be moving to this disk without the MDS knowing.
         is_available = mds.copysets_available == mds.copysets or pool is None or pool.copysets_healthy == pool.copysets
         if not view.draining:
             self._own_drains[name].add(view.id)
             self._plan.add(SetAdminState(view.id, "draining", name, tuple(sorted(self._own_drains[name])), why))
         elif not view.copysets and not view.online and is_available:
-            # The MDS normally retires an empty disk itself, but not one that it has given up because of failures. Only
-            # leaders report a copyset's members, so a leaderless one may be moving to this disk without the MDS
-            # knowing. `is_available` rules that out, either for the whole cluster or for this disk's pool.
+            # The MDS retires a drained disk itself, unless the disk has failed. The operator does it in that case.
             self._plan.add(SetAdminState(view.id, "retired", name, None, f"{why}, and it is empty"))
 
     def _drain_blocker(self, item: ExistingDaemon, view: ChunkserverView) -> str:
@@ -332,9 +332,10 @@ class _ScaleInPlanner:
                 f"pool {pool.name} needs {pool.replicas} disks in {desired.zones} zones, but only {len(staying)} in "
                 f"{len(capacity)} would remain: {hint}"
             )
-        # Count nodes too: a pool with too few nodes puts the disks of one node into several simulated zones. There must
-        # remain a node for each replica or, if there are fewer already, as many as now. A daemon on a PVC counts as a
-        # node of its own, because such daemons share a node only if they are in the same zone.
+        # Enough zones do not imply enough nodes: a pool with too few nodes spreads the disks of one node over several
+        # made-up zones. There must remain a node for each replica or, if there are fewer already, as many as now.
+        # A daemon on a PVC counts as a node of its own. Such daemons share a node only within one zone, so the check of
+        # the zones above covers them.
         nodes = len({node for node, _ in staying})
         if nodes < min(pool.replicas, len({each.node for each in members if self._identity(each.name).id})):
             return f"{pool.replicas} replicas would share {nodes} node(s): {hint}"

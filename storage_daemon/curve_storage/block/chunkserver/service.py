@@ -226,9 +226,12 @@ class ChunkService:
     ) -> Copyset | None:
         """Check a write, discard or deletion. Return its copyset if it may be proposed now, or raise the refusal.
 
-        None means that the caller has nothing left to do. Either the request has been refused for an old `sn`, or it is
-        passed to `retry`. It is retried after an election, and if `wait` is false and a chunk's owner would have to be
-        read from the disk. With `wait`, that read blocks the event loop.
+        None means that the caller has nothing left to do, for one of three reasons:
+
+        - The leader is newly elected. `retry` is called once it has applied all earlier entries.
+        - `wait` is false, and a chunk's owner would have to be read from the disk. `retry` is called at once, to read
+          it in a thread. With `wait`, which writes use, that read blocks the event loop instead.
+        - The request's `sn` is too old. The refusal has been sent or queued.
 
         The state machine checks the writer again, because commands that are still in flight may fence it.
         """
@@ -259,14 +262,18 @@ class ChunkService:
     def _admit_sn(self, request: Request, copyset: Copyset, meta: ChunkMeta | VectorMeta) -> bool:
         """Return whether a mutation's snapshot sequence number is current. If it is too old, answer the request.
 
-        A higher number means that the writer has learned of a new snapshot from another copyset, and applying the write
-        freezes the volume's chunks here too. That takes space, so this raises Aborted if the number is implausible, or
-        if the MDS has yet to confirm an earlier one from a writer.
+        `cuts` is this copyset's record of the volume's snapshots. `cuts.sn` is the number that writes must carry, and
+        `cuts.confirmed_sn` is the highest that came from the MDS. They differ (`is_unannounced`) if a writer has
+        learned of a new snapshot from another copyset, and brought its number here first.
+
+        A higher number freezes the volume's chunks here too, which takes space. This therefore raises Aborted if the
+        number is implausible, or if the previous one is still unannounced.
         """
         cuts = copyset.layers.volumes.get(meta.volume) or VolumeCuts()
         if meta.sn < cuts.sn:
             refusal = old_sequence_error(meta.volume, cuts.sn)
-            # The refusal reveals the new number, so during a snapshot of a group of volumes it waits like any reply.
+            # While a group of volumes is being snapshotted, the replies to their writes are *held* until all volumes
+            # are frozen. The refusal reveals the new number, so it is held too.
             self._reply_to_mutation(request, copyset.holds.wrap(meta.volume, refusal), None)
             return False
         if meta.sn > cuts.sn and (
@@ -328,7 +335,11 @@ class ChunkService:
         self._chunk_mutation(request, commands.DELETE_PREFIX)
 
     def _chunk_mutation(self, request: Request, prefix: bytes, wait: bool = False) -> None:
-        """Propose a discard or a deletion. Without `wait`, an uncached chunk header is first read in a thread."""
+        """Propose a discard or a deletion.
+
+        The first attempt does not `wait` for the disk. If `_admit` asks for a retry, the chunk's header is read in a
+        thread, and the second attempt runs with `wait`.
+        """
         meta = unpack_chunk(request.meta)
         if prefix is commands.DELETE_PREFIX:
             meta = meta._replace(offset=0, length=CHUNK_SIZE)
@@ -428,6 +439,7 @@ class ChunkService:
         self, request: Request, refusal: HeldResult | CurveError | None, error: CurveError | None
     ) -> None:
         """Send the reply to a mutation immediately, without waiting for its data to be written to the chunk file."""
+        # The volume is part of a group snapshot in progress. The reply is sent when that hold ends.
         if isinstance(refusal, HeldResult):
             refusal.after_hold(partial(self._reply_to_mutation, request, refusal.refusal, error))
             return

@@ -12,9 +12,8 @@ A cut lists all snapshots that should exist, and takes effect only if its `versi
 *hold* back the replies to the volume's writes, until RELEASE arrives or `hold_ms` have passed. This makes a group
 snapshot consistent: an application cannot issue a write that depends on one which the snapshots lack.
 
-To *flatten* a clone is to copy the blocks that it reads from its origins, which makes it independent. RETIRE frees the
-current data of chunks after a rollback or a purge, and leaves that of snapshots and clones. KEY_RECORDS stores copies
-of the wrapped data keys of volumes, which like the facts serve a restore of the metadata.
+RETIRE frees the current data of chunks after a rollback or a purge, and leaves that of snapshots and clones.
+KEY_RECORDS stores copies of the wrapped data keys of volumes, also for a restore of the metadata.
 
 A *read barrier* waits until this replica has confirmed that it leads and has applied all committed entries.
 """
@@ -118,12 +117,14 @@ class SnapshotService:
                 "must be greater than all its snapshots",
                 where=f"volume {meta.volume}",
             )
-        # The random stamp tells this cut from one with the same numbers after the disks were reverted to an earlier
-        # state. The leader chooses it, so that all replicas store the same one.
+        # Backups skip a chunk if the sequence number of its last change is the same as before. If the disks are
+        # reverted to an earlier state, that number can recur with other contents, and a backup would miss the change.
+        # Backups therefore also compare this random stamp. The leader chooses it, so that all replicas store the same
+        # one.
         await self._propose(copyset, msgspec.structs.replace(meta, stamp=secrets.token_bytes(16)))
-        # Only a chunk that was written before the first snapshot has an ordinary chunk file at the bottom of its stack.
-        # Stacks are replicated state, but the replicas free emptied files at different times, so they cannot each
-        # consult their own. The leader therefore proposes its list. Until then, every chunk is assumed to have one.
+        # A chunk that was written before the first snapshot has data to preserve, so its next write needs a layer. A
+        # chunk that was empty can take an ordinary file. The replicas must decide alike, but their files can differ, so
+        # the leader lists the written chunks for all of them.
         cuts = copyset.layers.volumes.get(meta.volume)
         if cuts is not None and cuts.older_chunks is None:
             await self._propose(copyset, survey(copyset, meta.volume))
@@ -137,7 +138,11 @@ class SnapshotService:
         await self._propose(copyset, meta)
 
     async def _flatten(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
-        """Mark a clone's chunks for flattening unless they are marked already, and return the status before that."""
+        """Mark a clone's chunks for flattening unless they are marked already, and return the status before that.
+
+        Flattening copies the blocks that a clone reads from its origins, which makes it independent. In the Raft log, a
+        `VolumeRequest` is encoded as the command FLATTEN.
+        """
         status = await self._status(copyset, meta)
         if any(stack.origin and not stack.origin.flatten for stack in copyset.layers.stacks_of(meta.volume)):
             await self._propose(copyset, meta)
@@ -203,13 +208,14 @@ def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, s
     changed = allocated = allocated_blocks(copyset, locate(copyset, chunk, volume, snapshot, ALL_BLOCKS))
     stack = copyset.layers.stack(chunk, volume)
     if base is not None:
-        # Only a block with data in one of the two snapshots can differ. Unless the chunk was cloned in between, it must
-        # also belong to a layer that was created in between.
+        # Only a block with data in one of the two snapshots can differ.
         changed |= allocated_blocks(copyset, locate(copyset, chunk, volume, base, ALL_BLOCKS))
+        # Normally the block must also be in a layer that was born between them. The exception is a chunk that became a
+        # clone after `base`, as in a rollback: that replaces its contents without any layer.
         if stack.origin is None or stack.origin.sn <= base:
             changed &= stack.owned_between(base, snapshot)
-    # This version is the sequence number at which the chunk last changed, and not the version of a cut. Together with
-    # the stamp of the cut that made it final, it identifies the chunk's content.
+    # Backups identify the contents by these two values. If the chunk last changed at the sequence number 6, `version`
+    # is 6 (it is unrelated to the version of a cut). `stamp` is from the first cut that raised the number above 6.
     version = stack.version(snapshot)
     stamp = copyset.layers.volumes[volume].stamp_of(version)
     return ChunkChanges(chunk, version, to_bitmap(changed), to_bitmap(allocated), stamp)

@@ -3,21 +3,24 @@
 A *checkpoint* syncs the files that have changed (the *dirty* ones) and records the list of chunks. After a crash, the
 Raft log is replayed from there. The *pool* is the disk's stock of preallocated chunk files.
 
-A *missing* chunk ("hollow" in metrics) exists in the replicated state but has no file on this disk. Either the file was
-lost, or the disk was full and the other replicas hold the data. It is fetched from another replica as soon as a file is
-available.
+A replica can lack data in three ways, and then fetches it from a peer. The peer must have applied the last change to
+that data, so each way has its own rule for the log index that the peer must have reached:
 
-A chunk that has a file can have *bad* blocks, which must be fetched too. The copy must come from a peer that has
-applied the last change to the block, and the log index that proves this depends on the kind of block:
+    State             Meaning                                        Peer must have applied
+    missing chunk     The chunk exists, but has no file here.        the index in `_unchanged_since`
+    missing block     Its contents were never stored in this file.   the index in `_unchanged_since`
+    corrupted block   It may have changed at any time.               as much as this replica
 
-- A block that was never stored here was usually dropped for lack of space. The log index after which it has not changed
-  is recorded, so even a peer that lags behind this replica can supply it. These blocks and the index are kept when the
-  file is closed, and are saved in checkpoints.
-- A *corrupted* block may have changed at any time, so the peer must have applied as much as this replica.
+Data is usually missing because the disk was full and this replica dropped it. Method names call such data *held by
+peers*. If no index was recorded, as for a lost file, the rule for corrupted blocks applies. Metrics call a missing
+chunk "hollow".
 
-A large write can be stored in its chunk file before its log entry is applied (see `external_payloads`). That file is
-*held*, because it has this replica's only copy of the payload. If the chunk does not exist, or not yet, the file is
-also called *spare*, and becomes the chunk's file when the chunk is created.
+A *bad* block is missing or corrupted, and a chunk with bad blocks is *incomplete*. The missing blocks of an open file
+are therefore `bad - corrupted`. Those of a closed file are in `missing_blocks`.
+
+A large write can be stored in its chunk file before its log entry is applied (see `external_payloads`). The file then
+has this replica's only copy of the payload, and is pinned by the set `held`, which has nothing to do with peers. If the
+chunk does not exist yet or any more, the file is *spare*. It becomes the chunk's file when the chunk is created.
 
 A *layer* is a sparse file with the blocks of a chunk that were written after a snapshot or to a clone (see
 `layer_table`). It is treated like any other chunk here, under an ID of its own.
@@ -145,8 +148,8 @@ class ChunkDirectory:
         self.replacements = 0
         """A counter of the events after which the data that a running repair has fetched may be outdated.
 
-        These are `load`, `replace_file`, and writes that the leader has sent without some of their blocks. A repair
-        discards its data if the counter has changed during the fetch.
+        A repair discards its data if the counter has changed during the fetch. It is raised by `load`, by
+        `replace_file`, and by a write whose data this replica never received, because the leader no longer had it.
         """
         self._snapshot_indexes: dict[int, int] = {}
         """For each chunk replaced from a Raft snapshot, that snapshot's log index, which this replica may not have
@@ -177,9 +180,10 @@ class ChunkDirectory:
     def load(self, meta: CopysetMeta) -> None:
         """Reconcile a copyset's chunk files with the list in its last checkpoint. Raise OSError on failure.
 
-        Chunk files that were created after the checkpoint become spare files until `release_spare_files`, and layer
-        files are recycled. Listed chunks without a file are marked as missing, although the replay may delete them.
-        Files created by a newer version are left alone.
+        - A chunk file that is not listed becomes a spare file until `release_spare_files`.
+        - A layer file that is not listed is recycled.
+        - A listed chunk without a file is marked as missing, although the replay may delete it.
+        - A file that a newer version created is left alone.
         """
         self.removed = False
         self.replacements += 1
@@ -370,9 +374,10 @@ class ChunkDirectory:
         """
         self.check_not_removed()
         if chunk not in self._chunks and chunk not in self._spare:
-            # The leader admits a new chunk only if the free files suffice for all new chunks whose writes are not
-            # applied yet. A file that is taken here counts twice until then: as no longer free, and as still needed.
-            # With few files left, that would refuse writes that fit, so the payload stays in the log instead.
+            # Taking the file early must not make the leader refuse writes that fit. Suppose that 2 files are free, and
+            # 1 admitted write still needs a file, so there is room for 1 more. If that write takes its file here, only
+            # 1 is free, but the write counts as needing one until it is applied. With few files left, the payload
+            # therefore stays in the log.
             if not self._pool.accepts_new_chunk(_MIN_FREE_FILES):
                 return False
             self._pool.take(self.path / chunk_file_name(chunk))
@@ -512,8 +517,9 @@ class ChunkDirectory:
         chunk_file = self._chunks[chunk]
         path = self.path / received.name
         # The hard link keeps the old file for the pool when the rename replaces it. After a crash between the two, the
-        # link still refers to the live file. Its prefix makes the cleanup only unlink it, instead of recycling that
-        # file. The rest of the name tells the pool whether it is a layer.
+        # link still refers to the live file, which must not be recycled. The name prevents that: when the directory of
+        # an unfinished transfer is emptied, only names that begin with CHUNK_PREFIX are recycled, and others are
+        # unlinked. The rest of the name tells the pool whether the file is a layer.
         old_path = received.with_name(f"replaced_{received.name}")
         try:
             os.link(path, old_path)

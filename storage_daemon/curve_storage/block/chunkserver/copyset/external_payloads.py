@@ -10,8 +10,9 @@ blocks as an integer, in which bit `b` stands for block `b`.
 
 The chunk file is this replica's only copy of the payload. These rules protect it:
 
-- The blocks are unwritten, and have not been discarded since the last checkpoint. Otherwise the replay of the write
-  before that discard would overwrite the payload, on all replicas at once after a power failure.
+- The blocks are unwritten, and have not been discarded since the last checkpoint. Suppose that entry 10 writes a block,
+  entry 11 discards it, and entry 12 stores its payload there. After a power failure, the replay of entry 10 would
+  overwrite that payload, on all replicas at once.
 - No earlier entry that is still unapplied can change the blocks, because it would overwrite the payload when applied.
 - The blocks and the file stay reserved until the entry has taken effect, or else until a checkpoint has passed it. An
   entry that was truncated, or refused because its writer was fenced, may be in the log again after a crash.
@@ -298,8 +299,9 @@ def _overlaps(offset: int, length: int, write: ChunkMeta) -> bool:
 def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
     """Return whether an entry can change the blocks of a write, or the file to which the write goes.
 
-    The result is True for every command that is not in _WRITES or _HARMLESS, except for a batch of writes. The command
-    for a snapshot, for example, changes no block, but sends later writes to another file.
+    `place` asks this about earlier entries. True is the safe answer, because it only sends the payload to the WAL. Any
+    command that is neither a write nor in _HARMLESS therefore counts. A snapshot, for example, changes no block, but
+    sends later writes to another file.
     """
     # The other kinds are Raft's own entries, such as changes of membership.
     if entry.kind != COMMAND and entry.kind != EXTERNAL:
@@ -313,8 +315,9 @@ def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
 def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
     """Return the mask of the blocks that an entry can overwrite or delete in the file to which a write goes.
 
-    Unlike `_may_change`, this looks into every known command, because each bit of `may_destroy` is accepted as the
-    explanation for a block that has lost its payload.
+    `may_destroy` asks this about later entries, when blocks of a payload are gone. Neither direction is safe there, so
+    the mask is as exact as possible. An extra bit lets real damage pass as an overwrite. A missing bit has a healthy
+    replica reported as corrupt.
     """
     if entry.kind != COMMAND and entry.kind != EXTERNAL:
         return 0
@@ -339,5 +342,5 @@ def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
         return ALL_BLOCKS if volume == write.volume or write.chunk in chunks else 0
     if op in layer_commands.OPERATIONS:
         return layer_commands.changed_blocks(op, entry.header, entry.payload, write.chunk)
-    # An unknown command must be assumed to destroy everything.
+    # An unknown command may have changed any block, so no loss can be blamed on the disk.
     return 0 if op in _HARMLESS else ALL_BLOCKS

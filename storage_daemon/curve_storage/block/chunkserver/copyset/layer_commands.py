@@ -1,10 +1,5 @@
 """Encode and apply the Raft commands for snapshots, clones and the facts and keys of volumes.
 
-After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
-each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The rest become
-zeros in the target, because they are zeros already or nothing can read them any more. The other commands have a
-MessagePack payload, whose type is listed in `_TYPES`.
-
 A chunk begins as one *ordinary file*. A snapshot freezes that file, and later writes go to sparse files on top of it.
 All of these files are the chunk's *layers* (see `layer_table`).
 
@@ -12,10 +7,7 @@ The commands have these effects, which `wire.snapshots` and `wire.inventory` des
 
 - CUT takes and deletes the snapshots of a volume. Each such command is a *cut*, and a version number orders them.
 - RELEASE ends the *hold* of a cut, which delays the replies to writes until all volumes of a group are cut.
-- SURVEY lists the chunks that were written before the volume's first cut, and whose ordinary file is therefore their
-  oldest layer. Any other chunk is known to be empty, so its first write can create an ordinary file. Without the list,
-  every chunk must be assumed to have a frozen one, and that write needlessly goes to a sparse layer. The leader makes
-  the list for all replicas, which must choose the same file for a write, but free emptied files at different times.
+- SURVEY lists the chunks that were written before the volume's first cut (see `Survey`).
 - CLONE creates chunks that read from a snapshot of other chunks, and FLATTEN marks them to get their own copy.
 - MOVE copies blocks into a lower layer, to merge layers after a snapshot is deleted or to flatten a clone.
 - RETIRE discards the current contents of chunks after a rollback or a purge. Snapshots and clones keep theirs.
@@ -56,7 +48,15 @@ class LayeredCopyset(ChunkFiles, Protocol):
 
 
 class Survey(msgspec.Struct):
-    """A Raft command in which the leader lists the chunks that a volume may have written before its first snapshot."""
+    """A Raft command in which the leader lists the chunks that a volume may have written before its first snapshot.
+
+    The list decides where a chunk's first write after the snapshot goes. A listed chunk has data to preserve, so the
+    write goes to a sparse layer. Any other chunk was empty, so the write creates its ordinary file. Until the list
+    arrives, every chunk counts as listed.
+
+    All replicas must decide alike. They cannot look at their own files, because each frees the file of an emptied chunk
+    at its own checkpoint: one may still have a file that another has freed.
+    """
 
     volume: int
     chunks: list[int]
@@ -73,6 +73,7 @@ Command = (
     | KeyRecordsRequest
 )
 
+# The type of each command's MessagePack payload. MOVE has a binary header instead.
 _TYPES: Final[dict[int, type[Command]]] = {
     commands.CUT: CutRequest,
     commands.RELEASE: ReleaseRequest,
@@ -84,6 +85,8 @@ _TYPES: Final[dict[int, type[Command]]] = {
     commands.KEY_RECORDS: KeyRecordsRequest,
 }
 _CODES: Final = {kind: op for op, kind in _TYPES.items()}
+# The header of MOVE after the usual prefix: the chunk, the source file, the target file, a bitmap of the blocks that
+# move, and a bitmap of those that are in the payload. The other blocks become zeros in the target.
 _MOVE: Final = Struct("<QQQ512s512s")
 OPERATIONS: Final = frozenset({*_TYPES, commands.MOVE})
 
@@ -104,8 +107,8 @@ def move_header(move: Move) -> bytes:
 def changed_blocks(op: int, header: bytes, payload: Buffer, chunk: int) -> int:
     """Return the mask of the blocks that a snapshot or clone command can overwrite or delete in a chunk's own file.
 
-    The chunk's own file is the ordinary one. Only that file can hold the data of a write that bypassed the write-ahead
-    log, which `external_payloads` protects with this result.
+    A large write may store its data only in the chunk's ordinary file, and not in the log (see `external_payloads`). If
+    that data is gone later, this mask tells whether the command explains the loss, or the file is damaged.
     """
     if op == commands.MOVE:
         # The target in the header is not binding. `LayerTable.move` determines it again, and may arrive at the ordinary
@@ -142,6 +145,7 @@ def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) 
         if command.version > stored_version:
             copyset.facts[volume] = command.version, command.facts
         return None
+    # `cuts` is the table's own record of the volume's snapshots, which `layers.cut` updates in place.
     cuts = layers.track(volume)
     # A command whose condition is false is repeated or outdated, and does nothing.
     match command:

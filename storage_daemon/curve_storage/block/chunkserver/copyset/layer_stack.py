@@ -36,14 +36,15 @@ from curve_storage.units import BLOCK_SIZE
 PRESENT: Final = 1 << 32
 """The view of a chunk's current contents. It is greater than every snapshot number."""
 NEW_LAYER: Final = 0xFFFE << 48
-"""Stands for space in a layer that has yet to be allocated. Layer files are numbered upwards from here."""
+"""Layer files are numbered upwards from here. No file has this ID, so it can mean "a write needs new layer space"."""
 _END_OF_LAYERS: Final = 0xFFFF << 48
 
 
 def is_layer(file: int) -> bool:
-    """Return whether a file ID is that of a layer, a sparse file with a chunk's writes after a snapshot or clone.
+    """Return whether a file ID is that of a sparse layer file, and not of an ordinary chunk file.
 
-    The MDS never allocates such an ID to a chunk.
+    The result is False for the ordinary file even while it is the lowest layer of a stack. The MDS never allocates the
+    ID of a layer file to a chunk.
     """
     return NEW_LAYER <= file < _END_OF_LAYERS
 
@@ -73,7 +74,8 @@ class Layer:
     def assign(self, owned: int, data: int, stored: int) -> None:
         """Set the masks of the blocks that the layer overrides, has data for, and takes disk space for.
 
-        The three are usually equal, and then share their memory.
+        Each mask is an integer of up to 512 bytes, and the three are usually equal. To save memory, the assignments
+        reuse one object for equal values.
         """
         self.owned = ALL_BLOCKS if owned == ALL_BLOCKS else owned
         self.data = self.owned if data == owned else data
@@ -132,9 +134,9 @@ class LayerStack:
         return self.tier_start(len(self.layers) - 1, snapshots)
 
     def owned_between(self, base: int, view: int) -> int:
-        """Return the mask of the blocks in layers created after the snapshot `base`, up to the snapshot `view`.
+        """Return the mask of the blocks that are owned by layers born after the number `base` and up to `view`.
 
-        `view` may be PRESENT, for the chunk's current contents.
+        Here `base` is an older snapshot's number, and not the ordinary file. `view` may be PRESENT.
         """
         blocks = 0
         for layer in self.layers:

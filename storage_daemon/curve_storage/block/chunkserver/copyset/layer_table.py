@@ -1,22 +1,26 @@
 """Map the chunks of volumes with snapshots, and of clones, to the files that hold their blocks.
 
-A snapshot freezes a chunk's files, and later writes go to a sparse *layer* file on top of them. `layer_stack` describes
-this in detail. In short:
+A snapshot freezes a chunk's files, and later writes go to a sparse *layer* file on top of them (see `layer_stack`).
+Each snapshot raises the volume's sequence number, `sn`. Suppose that a chunk is written and snapshot 5 is taken. At
+`sn` 6, blocks 2 and 3 are overwritten, and then block 3 is discarded. The chunk's *stack* is now:
 
-- A chunk's *stack* lists its layers, oldest first. The *base* is the layer that is the ordinary chunk file, and its
-  file ID is the chunk's ID.
-- A layer *owns* the blocks for which it overrides the layers below. Those that are not in its `data` are zeros. Sets of
-  blocks are *masks*: integers in which bit `b` stands for block `b`.
-- `sn` is a volume's snapshot sequence number, which each snapshot raises. A layer's `birth` is the `sn` at its
-  creation. A *view* is a snapshot's number or PRESENT, and sees the layers that were born at or before it.
-- A *tier* is a run of layers that no snapshot separates any more. Writes go to the lowest layer of the top tier, and
-  *merging* moves the blocks of a tier's other layers down into its lowest.
-- A cloned chunk reads the blocks that it does not own from its *origin*, a snapshot of another chunk. *Flattening*
-  copies those blocks into the clone's base. `origin.snapshot` is a number of the source volume, whereas `origin.sn` is
-  the clone's own `sn` when it was cloned.
-- A layer's `stored` blocks are those that take space in its file. A write to them needs no further space.
-- A *cut* is the command with which the MDS raises a volume's `sn` and lists the snapshots that should exist.
-  `VolumeCuts` holds the result, with those snapshots in `live`.
+    Position   File                            birth   owned   data   stored
+    1          a sparse layer                  6       2, 3    2      2, 3
+    0          the *base*, its ordinary file   0       all     all    not counted
+
+A layer overrides those below for its `owned` blocks. Of these, it reads `data` from its file, and the rest are zeros.
+`stored` blocks take space in the file. Such sets are *masks*: integers in which bit `b` stands for block `b`. The file
+ID of the base is the chunk's ID.
+
+A *view* is a snapshot's number or PRESENT, and sees the layers born at or before it. View 5 sees only the base. Once
+snapshot 5 is deleted, nothing separates the two layers, and they form a *tier*. Writes go to the lowest layer of the
+top tier, and *merging* moves the tier's other blocks down into it.
+
+A cloned chunk reads the blocks that it does not own from its *origin*. If snapshot 5 of volume A is cloned while volume
+B has `sn` 9, then `origin.snapshot` is 5 and `origin.sn` is 9. *Flattening* copies those blocks into the clone's base.
+
+A *cut* is the command with which the MDS raises a volume's `sn` and lists the snapshots that should exist. `VolumeCuts`
+holds the result, with those snapshots in `live`.
 
 The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
 files, which are the same on every replica. A layer file is therefore just another chunk file to log replay,
@@ -193,12 +197,13 @@ class LayerTable:
         origin = stack.origin
         snapshots = self._retained(stack)
         if origin is not None:
-            # These are the blocks that some view still reads from the origin. The oldest view that includes the clone
-            # decides, because it sees the fewest layers; -1 lies before every birth. If there are no such blocks, the
-            # dependency can end without copying anything.
+            # `visible` has the blocks that some view still reads from the origin. `first_view` is the clone's oldest
+            # view, which sees the fewest layers and so reads the most. `owned_between` gives the blocks that the layers
+            # in that view override (-1 lies before every birth). The XOR leaves all other blocks.
             visible = ALL_BLOCKS ^ stack.owned_between(-1, first_view(origin.sn, snapshots))
             if origin.flatten or not visible:
-                # The base takes all blocks that earlier steps have not given it. Only the visible ones are copied.
+                # The base takes all blocks that it does not own yet, which ends the dependency. Only the visible ones
+                # are copied. The others become zeros, which is safe because a layer hides them in every view.
                 filled = layers[0].owned if layers and layers[0].file == chunk else 0
                 return Move(chunk, 0, chunk, ALL_BLOCKS ^ filled, visible)
         # Start at the top, so that a block that several layers of a tier own moves only once.
@@ -255,7 +260,8 @@ class LayerTable:
         if new and not self.has_view(request.source_volume, request.snapshot):
             return snapshot_gone_error(request.source_volume, request.snapshot)
         cuts = self.track(request.volume)
-        # The request comes from the MDS, so its number counts as confirmed.
+        # `sn` may be ahead of `confirmed_sn` only if a writer brought the number before the MDS did. This request comes
+        # from the MDS, so both advance.
         if request.sn > cuts.sn:
             cuts.sn = cuts.confirmed_sn = request.sn
         for chunk, source in new:
@@ -310,6 +316,7 @@ class LayerTable:
         if stack is None:
             return
         ids = [layer.file for layer in stack.layers]
+        # The blocks go to the layer at `position`, and are taken from the layers above it up to and including `top`.
         if move.source:
             # This merges a layer into the lowest one of its tier, unless it is gone already.
             if move.source not in ids:
@@ -324,6 +331,7 @@ class LayerTable:
                 # origin therefore see it.
                 stack.layers.insert(0, Layer(move.chunk, stack.origin.sn))
             position = 0
+            # No layer gives up blocks, because they come from the origin.
             top = 0
             blocks = move.blocks & ~stack.layers[0].owned
         else:

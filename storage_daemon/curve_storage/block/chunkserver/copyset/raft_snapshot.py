@@ -101,10 +101,12 @@ class CopysetSource:
         self.index = meta.index
         self._copyset = copyset
         self._meta = meta
-        # When each chunk last changed, as of the snapshot's log index.
+        # Two records keep the snapshot incremental. `_changes` tells which chunks to send. It is a frozen copy of the
+        # log index of each chunk's last change.
         self._changes = copyset.changes.copy()
         copyset.changes.on_snapshot_started(copyset.applied)
-        # Which blocks have changed. Unlike `_changes`, this record continues to grow during the transfer.
+        # `_recent` tells which blocks of those chunks to send. It is the copyset's own record, shared by all transfers,
+        # and continues to grow.
         self._recent = copyset.changes.recent
         # The chunks of which only the changed blocks are sent.
         self._partial_chunks: frozenset[int] = frozenset()
@@ -119,12 +121,13 @@ class CopysetSource:
 
     async def pieces(self) -> AsyncIterator[SnapshotPiece]:
         missing_chunks = set(self._meta.missing_chunks)
-        # `meta` also describes this replica's own gaps, which must be adjusted for the receiver:
-        # - `incomplete_chunks` has (chunk, log index, bitmap) for each file with bad blocks. Only the chunk is kept, so
-        #   that the receiver repairs whatever is still bad when it is sent.
-        # - `missing_chunks` become ordinary ones, because they are sent from peers' copies. `since` and `owners` are
-        #   parallel lists, with the log index after which each has not changed, and its volume.
+        # `meta` lists the data that this replica lacks. The transfer fetches that data from peers, so the lists do not
+        # apply to the receiver.
+        #
+        # An incomplete chunk may still arrive with bad blocks. Its entry stays, so that the receiver repairs it. The 0
+        # and the empty bitmap say that nothing is known about those blocks, so they count as corrupted.
         incomplete_chunks = [(chunk_id, 0, b"") for chunk_id, _, _ in self._meta.incomplete_chunks]
+        # A missing chunk becomes an ordinary one. `since` and `owners` have one item per missing chunk, so they go too.
         chunks = sorted({*self._meta.chunks, *missing_chunks})
         meta = replace(
             self._meta, chunks=chunks, missing_chunks=[], since=[], owners=[], incomplete_chunks=incomplete_chunks
@@ -287,13 +290,13 @@ class CopysetSource:
             elif recent.covers(receiver.index):
                 yield from recent.changed_runs(chunk.id, receiver.index, first, count)
             else:
-                # So many snapshots have started since that the record of changed blocks no longer reaches back far
-                # enough.
+                # Each transfer starts a new interval in `recent`, which keeps only the last few. Later transfers have
+                # pushed out the interval with the receiver's index.
                 yield first, count
 
     def close(self) -> None:
-        # Undo the count of `on_snapshot_started`. The copyset stops recording changed blocks after some checkpoints
-        # without a transfer.
+        # The receiver may need another snapshot soon, so the copyset records changed blocks for some more checkpoints.
+        # `idle_checkpoints` counts those from the end of this transfer.
         if not self._closed and self._recent is not None:
             self._recent.active_snapshots -= 1
             self._recent.idle_checkpoints = 0
@@ -493,17 +496,18 @@ class CopysetSink:
     async def _take_file(self, path: Path) -> bool:
         """Move a blank file from the pool to `path` for an incoming chunk, freeing old files if the pool is empty.
 
-        If the pool is empty, these remedies are tried in order:
+        If the pool is empty, the chunks that have arrived replace their old files, and the pool starts to clean those.
+        If that yields no file, the outcome depends on what this replica has of the incoming chunk:
 
-        - Let the chunks that have arrived replace their old files, and wait for the pool to clean those.
-        - If the chunk has an old file and no freed file is expected, allocate one beyond the pool's size.
-        - If the chunk was missing here before, skip it and return False. It stays missing, and is fetched later.
+        - It has an old file: allocate a file beyond the pool's size, or else raise NoSpace.
+        - It exists, but is missing: skip it and return False. It stays missing, and is fetched later.
+        - It is new to this replica: raise NoSpace.
 
         Raises:
             NoSpace: The pool is empty and this snapshot cannot free any file.
             Aborted: The snapshot was aborted.
         """
-        # The remaining time for which it is worth waiting for the pool to clean the files that were freed.
+        # This is positive while files that this call has freed may still arrive. The loop gives up only after that.
         wait_seconds = 0.0
         chunk_id = _parse_chunk_id(path.name)
         chunks = self._copyset.chunks
@@ -518,8 +522,8 @@ class CopysetSink:
                 expects_free_file = wait_seconds > 0 and self._pool.is_recycling
                 if not chunks.lacks_file(chunk_id) and not expects_free_file:
                     with suppress(NoSpace):
-                        # Exceeding the pool's size is temporary, because this file will replace the chunk's old one. It
-                        # may therefore use all but a quarter of the space that is left free for checkpoints.
+                        # The excess is temporary, because this file will replace the old one. It is therefore enough if
+                        # 1/4 of the space for checkpoints stays free, instead of the usual 1/2.
                         self._pool.take_or_allocate(path, share=4)
                         return True
                 if wait_seconds <= 0 and chunk_id in chunks.missing_chunks:
@@ -551,7 +555,8 @@ class CopysetSink:
                 del self._handles[name]
                 self._old_files.append(copyset.chunks.replace_file(chunk_id, self._path / name, self._index))
                 self._replaced_early[chunk_id] = copyset.applied
-                # Any later log entry for the chunk changes this record, which is how `_overwritten` notices it.
+                # Leave a marker for `_overwritten`. If 100 entries have been applied, the chunk's last change is set to
+                # 100. Should entry 101 write to the chunk, the record becomes 101 and no longer matches.
                 copyset.changes.record(chunk_id, copyset.applied, 0, CHUNK_SIZE)
         if self._old_files:
             await loop.run_in_executor(copyset.context.io, fsync_directory, copyset.path)

@@ -22,8 +22,9 @@ These terms are used below:
   own or a sparse *layer* on top of it.
 - A *hold* delays the replies to a volume's writes while a snapshot of a group of volumes is being taken.
 - An *external payload* is the data of a large write that was stored in the chunk file instead of in the write-ahead log
-  (WAL), before its entry was applied. A replay of an earlier write must never overwrite it, so `payloads.on_discard`
-  makes a freed range use the WAL until a checkpoint has passed.
+  (WAL), before its entry was applied. It goes only to unwritten blocks. Discarded blocks look unwritten, but a replay
+  would repeat the write before the discard, and destroy the payload. `payloads.on_discard` therefore keeps payloads out
+  of a range until a checkpoint has passed.
 - An INCOMPLETE_WRITE is what a leader sends to a follower in place of a WRITE if it no longer has all blocks of the
   external payload. The follower marks the omitted blocks as bad.
 - The `data` of a `ChunkChange` is None for a discard, and `b""` for a write whose contents this replica does not have.
@@ -318,13 +319,14 @@ class Copyset:
     def _try_write(self, chunk_id: int, change: ChunkChange) -> bool:
         """Apply a write or discard to its chunk file, and return False if there is no disk space.
 
-        This also fails for a chunk that only other replicas hold and that cannot get a file. The change cannot simply
-        be dropped then, because the other replicas may lack it too.
+        A missing chunk needs a new file first, so this also fails if none is free. The change must then stay deferred:
+        the peers have the chunk's older data, but may not have stored this change either.
         """
         chunk = self.chunks.for_write(chunk_id, change.volume, change.sn)
         if chunk is None:
             return False
-        # This replica never received the data of the write, so it must fetch the blocks from a peer.
+        # This replica never received the data of the write, so it must fetch the blocks from a peer. Unlike `mark_bad`,
+        # `mark_corrupted` demands a peer that has applied as much as this replica, and so has this write.
         if change.is_unknown:
             chunk.mark_corrupted(change.blocks)
             # Unlike other writes, this leaves the blocks bad, so a running repair would install their old contents. The
@@ -403,8 +405,9 @@ class Copyset:
     def _reserve_deferred(self, meta: CopysetMeta) -> None:
         """Keep external payloads out of the chunks for which a checkpoint has changes that a restart would repeat.
 
-        After a restart, those deferred changes are written again, and would overwrite the only copy of such a payload.
-        The index `meta.index + 1` keeps the chunks reserved until a later checkpoint has replaced this one.
+        A restart writes the checkpoint's deferred changes again, which would destroy a payload in their place. Nothing
+        is discarded here, but `on_discard` gives the same protection. With the index `meta.index + 1`, it lasts until a
+        later checkpoint has replaced this one.
         """
         for chunk_id in sorted({chunk_id for chunk_id, _ in meta.deferred}):
             self.payloads.on_discard(chunk_id, meta.index + 1)
@@ -463,6 +466,7 @@ class Copyset:
             volume, chunk, offset, length = commands.parse_fill(header)
             return self._fill(volume, chunk, offset, length, payload)
         if op == commands.ALLOCATE or op == commands.ALLOCATE_UNRESTORED:
+            # This `generation` orders the allocations of a chunk after a restore of the metadata. It is not a writer's.
             generation, pairs = commands.parse_allocate(header, payload)
             # A request that was delayed past the deletion of its volume must not leave entries behind.
             live = [(chunk, owner) for chunk, owner in pairs if self.writers.epoch(owner) != DELETED]
@@ -493,12 +497,14 @@ class Copyset:
         """
         if self.writers.is_fenced(meta.volume, meta.epoch, meta.generation):
             return fenced_error(meta.volume, self.writers.epoch(meta.volume))
+        # `cuts` is this copyset's record of the volume's snapshots.
         cuts = self.layers.track(meta.volume)
         if meta.sn < cuts.sn:
             return old_sequence_error(meta.volume, cuts.sn)
         if meta.sn > cuts.sn:
-            # Only one number may be ahead of the MDS, because each freezes the volume's chunks and so takes space. The
-            # leader cannot rule this out, because several such requests may be proposed before one is applied.
+            # Each new number freezes the volume's chunks, which takes space, so writers may be only one number ahead of
+            # the MDS. `is_unannounced` means that they are already: the MDS has not sent `cuts.sn` here yet. The
+            # leader's own check is not enough, because several requests may be proposed before one is applied.
             if cuts.is_unannounced:
                 return unannounced_sequence_error(meta.volume, meta.sn)
             cuts.advance(meta.sn)
@@ -680,13 +686,14 @@ class Copyset:
     async def try_repair(self, index: int, chunk_id: int, blocks: Sequence[int]) -> bool:
         """Try briefly to repair, from other replicas, blocks that the Raft log entry `index` wrote to a chunk.
 
-        Return whether any were corrupt or absent. Blocks that later entries have changed are not bad. May raise
-        DiskFailed.
+        Return True if a repair was attempted, whether or not it worked. The caller then reads the blocks again. A block
+        that a later entry has overwritten matches its current checksum, and needs no repair. May raise DiskFailed.
         """
         peers = self.context.peers
         io = self.context.io
-        # The blocks of an unapplied entry have no checksums yet. Until an entry of the current term has been applied, a
-        # replay may be in progress, in which blocks that later entries have overwritten only seem to be bad.
+        # In two cases the checksums cannot tell which blocks are bad. An unapplied entry has not set them yet. And a
+        # replay sets old checksums for blocks that already have newer data. The replay is certainly over once an entry
+        # of the current term has been applied.
         if peers is None or index > self.applied or self.applied_term != self.term:
             return False
         bad: list[int] = []

@@ -25,9 +25,9 @@ Three kinds of space are set aside:
 - The *headroom* is free space on a file system that is shared with other programs, so that the kubelet does not evict
   pods. Only a pool whose size is a percentage leaves it (see `pool_size`).
 
-On a shared file system, such a pool also holds the space that the write-ahead log (WAL) has yet to take in the file
-`log-space`, so that other pools and caches do not count on it. Preallocated files are the capacity that the MDS has
-promised to volumes, so they stay if others fill the disk.
+On a shared file system, such a pool also sets space aside for the write-ahead log (WAL), so that other pools and caches
+do not count on it. The placeholder file `log-space` occupies that space, and shrinks as the WAL grows. Preallocated
+files are the capacity that the MDS has promised to volumes, so they stay if others fill the disk.
 
 A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. Everything
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
@@ -293,9 +293,9 @@ class ChunkPool:
     def take_or_allocate(self, destination: Path, share: int = 2) -> None:
         """Move a blank chunk file to `destination`, allocating one beyond `chunk_files.size` if the pool is empty.
 
-        Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints. By
-        default, half of the margin may be used. A `share` of 4 allows three quarters, for a file that will replace
-        another and so needs the space only briefly.
+        Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints. `share`
+        is a divisor: with 2, half of the margin must stay free, and with 4 only a quarter. The latter is for a file
+        that will replace another, and so needs the space only briefly.
 
         Raises:
             NoSpace: Less than 1 / `share` of the margin, or too little of a shared file system, would remain.
@@ -635,7 +635,7 @@ class ChunkPool:
         """
         if not (self._provisional and self._is_shared) or files < pool_size.MIN_FILES:
             return False
-        # `spare_bytes` is the free space beyond the headroom.
+        # Preallocation stops at 20% of free space plus 1 GiB. That is earlier than the limit in `_check_headroom`.
         if pool_size.spare_bytes(self._root) >= FILE_SIZE:
             return False
         self._size = files + self.layer_share
@@ -689,6 +689,7 @@ class ChunkPool:
 
     def _check_headroom(self, extra: int = 0) -> None:
         """Raise OSError (ENOSPC) if a shared file system has no room for another chunk file and `extra` bytes."""
+        # This is the lower of two limits, 17% of free space. Preallocation stops earlier (see `_stop_at_headroom`).
         if self._is_shared and headroom.spare_bytes(self._root, headroom.MIN_FREE) < FILE_SIZE + extra:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._root))
 

@@ -187,8 +187,8 @@ class SpaceNotices:
         if is_layer(file) or copyset.chunks.exists(file):
             return
         spare = self._pool.size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0
-        # The size of a peer's pool is unknown, so the local `spare` is applied to the peers too. It is capped there,
-        # because `peer_capacity` never exceeds PLENTY, and a larger requirement could never be met.
+        # The size of a peer's pool is unknown, so the local `spare` is applied to the peers too. `peer_capacity` never
+        # exceeds PLENTY, so the requirement needs a cap below that.
         if not self._pool.accepts_new_chunk(1 + spare) or self.peer_capacity(copyset) <= min(spare, PLENTY // 4):
             raise NoSpace("a chunkserver of the copyset has no free chunk", where=copyset.path.name)
 
@@ -201,7 +201,11 @@ class SpaceNotices:
         )
 
     def peer_capacity(self, copyset: Copyset) -> int:
-        """Return how many new chunks the fullest of the other members can take, up to PLENTY."""
+        """Return how many new chunks the fullest of the other members can take, up to PLENTY.
+
+        The notice of an online peer that is backlogged has no count, and may read as plenty here. `check` is what
+        rejects writes for such a peer.
+        """
         capacity = PLENTY
         self._offline.prune_online()
         if self._notices or self._offline.notices:
