@@ -1,8 +1,8 @@
 """Send requests to the leader of a copyset, and retry them until they succeed.
 
-The caller encodes the requests, so this module serves both chunkservers and metaservers. A request that succeeds at the
-first attempt costs one coroutine frame in the caller's task, with no timer or task of its own. After a failure,
-`retry.classify_error` decides what to do, and the caller encodes the request again for each attempt.
+The caller encodes the requests, so this module serves both chunkservers and metaservers. After a failure,
+`retry.classify_error` decides what to do, and the caller encodes the request again for each attempt. A request runs in
+the caller's task, and has no timer of its own.
 
 A watchdog checks requests that have been in flight for half a second. It asks the copyset's members for the current
 leader and redirects the requests if the leader has changed. Failover therefore does not wait for a timeout, and a
@@ -172,7 +172,8 @@ class CopysetClient:
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
         self.on_watchdog: Callable[[], None] = lambda: None
         self._router.on_change.append(self._on_route_changed)
-        # Lend these connections to the router, which uses them to tell a copyset which members this process can reach.
+        # Register these connections with the router, which uses them to tell a copyset which members this process can
+        # reach. `pools` is a dict that serves as a set.
         self._router.reachability.pools[self._pool] = None
 
     def start(self) -> None:
@@ -360,6 +361,7 @@ class CopysetClient:
         pending.attempts += 1
         self.retries += 1
         decision = classify_error(error)
+        # Count the attempts that have failed with Corruption.
         pending.corruption_errors += isinstance(error, Corruption)
         if isinstance(error, Corruption) and pending.corruption_errors < MAX_CORRUPTION_ATTEMPTS:
             # Retry, because the server is repairing the corrupt block from another replica.

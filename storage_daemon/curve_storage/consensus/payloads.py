@@ -6,6 +6,11 @@ therefore as durable as any other when Raft learns that it is persisted.
 
 External entries exist only in the WAL and in what is read from it. They are applied without their payload, and the
 payload is loaded again before one is sent to another member.
+
+The final place holds the replica's only copy of the payload. Applying another entry that overwrites or deletes that
+place *destroys* the payload. This is tracked in *parts*, which the state machine defines: for a chunkserver, they are
+the blocks of a chunk. For example, entry 7 writes blocks 0 and 1, and entry 9 overwrites block 1. Once entry 9 has been
+applied, entry 7 can be loaded only without block 1, so the mask of its missing parts is 0b10.
 """
 
 from __future__ import annotations
@@ -60,8 +65,11 @@ class PayloadStore(Protocol):
     def place(self, entry: LogEntry, unapplied: Sequence[LogEntry]) -> PayloadWrite | None:
         """Reserve a place outside the WAL for the payload of a new Raft entry, or return None to leave it in the WAL.
 
-        The entry may never be committed, so the write must not change the visible state. No earlier entry may destroy
-        the payload, even in a replay. `unapplied` has all entries between the applied index and this one.
+        The payload is written now, ahead of the order of the log, which has two consequences:
+
+        - The entry may never be committed, so the write must not change the visible state.
+        - Earlier entries may be applied after the write, either for the first time or in the replay after a restart.
+          None of them may write to the same place. `unapplied` has those that have not been applied yet.
         """
         ...
 
@@ -73,15 +81,19 @@ class PayloadStore(Protocol):
         ...
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
-        """Return a bit mask of the parts of `entry`'s payload outside the WAL that applying `other` can destroy."""
+        """Return a bit mask of the parts of `entry`'s payload outside the WAL that applying `other` can destroy.
+
+        When `load` reports missing parts, the leader uses this to tell those that a later entry has replaced, which is
+        harmless, from those that disk damage has lost.
+        """
         ...
 
     async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
         """Read back an entry's payload that is stored outside the WAL, so that the entry can be sent to a follower.
 
-        Returns the header, the payload, and a bit mask of the payload's missing parts. If parts of the payload are
-        gone, the result is a command with another header, which has the same effect on the replicated state and tells
-        the receiver what it lacks. Raises DiskFailed.
+        Returns the header, the payload, and a bit mask of the payload's missing parts. If any are missing, the header
+        is that of a command that writes the other parts and marks the missing ones as bad. The follower gets their
+        contents from a later entry or from a peer. Raises DiskFailed.
         """
         ...
 

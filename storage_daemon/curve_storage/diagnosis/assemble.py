@@ -100,6 +100,7 @@ def _with_claim(volume: Volume, labels: Mapping[str, str]) -> Volume:
 def _list_block_volumes(state: ClusterState) -> Iterable[Volume]:
     """Return the MDS's block volumes, or else those that the volume hosts report as attached."""
     if "volumes" not in state.unknown:
+        # Only block volumes have an ID. It is 0 for file systems, quota directories and unbound claims.
         return [replace(volume) for volume in state.volumes if volume.id]
     found: dict[int, Volume] = {}
     for scrape, series, _ in state.select("curve_volume_inflight_requests"):
@@ -111,13 +112,15 @@ def _list_block_volumes(state: ClusterState) -> Iterable[Volume]:
 def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
     """Return the file systems, and the quota directories that appear in the metrics."""
     found: dict[str, Volume] = {}
+    # A file system keeps its objects in *stores*, whose locations `each.stores` lists. A store may be backed by block
+    # volumes. `stores` has those volumes, and their field `store` is a name of the form FILESYSTEM[.NUMBER].
     stores = [volume for volume in state.volumes if volume.store]
     locations = {each.name: set(each.stores) for each in state.filesystems}
     for each in state.filesystems:
         # A file system depends on the copysets of its metadata, and on those of the volumes that hold its objects.
         bits = int.from_bytes(each.placement, "little")
-        # Such a volume is labeled FILESYSTEM[.NUMBER] after the file system that it was made for. Others may use the
-        # same store, so it counts for every file system that shares a store location with that one.
+        # The name tells only for which file system a volume was made, but others may use the same store. If `a` and `b`
+        # have a location in common, the volume with the name `a.1` counts for both.
         for store in stores:
             if not locations[each.name].isdisjoint(locations.get(store.store.partition(".")[0], ())):
                 bits |= int.from_bytes(store.placement, "little")
@@ -158,7 +161,8 @@ def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volu
         # Prefer the label, because the path in a PersistentVolume is outdated after the volume has been renamed.
         volume = by_label.get(claim.persistent_volume) or by_path.get(claim.path)
         if volume is None:
-            # The claim is unbound, or no source has listed its volume. A directory gets its file system's placement.
+            # The claim is unbound, or no source has listed its volume. The property `filesystem` is `fs` for the path
+            # `fs/dir`, and empty for a block volume's `/path`. A directory gets its file system's placement.
             volume = Volume(path=claim.path)
             volume.kind = FILE if volume.filesystem or claim.storage_class in file_classes else BLOCK
             volume.placement = by_path.get(f"{volume.filesystem}/", volume).placement
@@ -183,6 +187,7 @@ def _with_unique_names(volumes: list[Volume]) -> list[Volume]:
     found: dict[str, Volume] = {}
     for volume in sorted(volumes, key=lambda volume: -volume.created):
         if volume.name in found:
+            # Without a claim, the property `name` becomes the volume's path, so the newer volume is not replaced.
             volume.namespace = volume.claim = ""
         found[volume.name] = volume
     return [found[name] for name in sorted(found)]

@@ -4,13 +4,14 @@ The result has a verdict, the findings that cause it, and the *chain*: the compo
 Each component is a *link* with a health of its own.
 
 A *claim* is a PVC. The catalog of findings (`entries`) states for each kind the link that it concerns, and its *effect*
-on a claim, from which `_judge` derives a verdict. The worst verdict of any finding is that of the claim.
+on a claim. `_judge` turns each effect into a *verdict*: stuck, slow or degraded. The worst is the claim's verdict.
 
-    stuck      The claim cannot be used.
-    symptom    The claim is visibly stuck, but the finding does not say why.
-    may_block  The finding blocks only some claims. It counts as the cause if there is a symptom, and else as degraded.
-    slow       The claim is slow, provided that its measured latency confirms this. Otherwise it is degraded.
-    degraded   The claim works, but something on which it depends is impaired.
+    Effect     Meaning                                           Verdict
+    stuck      The claim cannot be used.                         stuck
+    symptom    It is visibly stuck, for an unstated reason.      stuck
+    may_block  The finding blocks only some claims.              stuck if there is a symptom, else degraded
+    slow       The finding can delay its requests.               slow if its latency confirms that, else degraded
+    degraded   It works, but depends on something impaired.      degraded
     none       The finding is left out.
 
 The *layers* divide the claim's mean latency into the seconds spent in each place, such as its I/O limit or the disks,
@@ -85,12 +86,15 @@ def explain(
         verdict = min(verdicts.values(), key=_VERDICTS.index)
     else:
         verdict = "unknown" if any(link.state == "unknown" for link in links.values()) else "healthy"
-    # Folding puts effects below their causes. Each resulting group is then ranked by its most important member.
+    # So far, `causes` is a flat list in order of importance. Remember that order, because `fold` loses it.
     positions = {cause.code: position for position, cause in enumerate(causes)}
+    # For a tenant, `restrict` removes the details that are not about this claim, such as the names of disks. `fold`
+    # then returns only the root causes, each with the findings that it explains nested in it.
     causes = fold(causes if namespaces is None else restrict(causes, [volume.name]))
     return Explanation(
         claim=volume.name,
         verdict=verdict,
+        # A root cause ranks as high as the most important finding among itself and those nested in it.
         causes=sorted(causes, key=lambda cause: min(positions[each.code] for each in flatten([cause]))),
         chain=[links[each] for each in _LINKS if each in links],
         load=rates.claims.get(volume.name),
@@ -164,8 +168,9 @@ def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     yield replace(redundancy, state="degraded") if is_reduced else redundancy
     if disks := {disk.id for disk in state.disks_of(volume)}:
         yield link("disks", f"{len(disks)} are in use", is_known=disks <= set(disk_ids(state).values()))
-    # Only the maintenance worker reports whether a quota is used up. If a quota directory has no usage, and the
-    # worker's metric for its file system is missing too, a full quota cannot be ruled out.
+    # A quota directory (`fs/dir`, unlike the whole file system `fs/`) may be full, which only the maintenance worker
+    # reports. `curve_fs_data_bytes` shows whether that worker reports on this file system at all. If it does not, a
+    # missing usage proves nothing, so the link is unknown.
     is_unmeasured = volume.filesystem and not volume.path.endswith("/") and volume.used is None
     if is_unmeasured and not state.values("curve_fs_data_bytes", filesystem=volume.filesystem):
         yield link("space", "", is_known=False)

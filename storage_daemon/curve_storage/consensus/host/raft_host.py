@@ -237,6 +237,15 @@ class RaftHost:
 
     # --- flushing ----------------------------------------------------------------------------------------------------
 
+    # A flush lets the engine process its pending work. It applies a bounded number of committed entries, and leaves the
+    # rest as a *backlog*. `schedule` asks for a flush by setting `_flush_due`. The flush then runs in one of two ways:
+    #
+    #     `_flush_if_due`      At once, such as after the last of the received frames. It skips the backlog.
+    #     `_run_queued_flush`  In the next iteration of the event loop (`_flush_queued`). It continues the backlog.
+    #
+    # An iteration can have many flushes of the first kind, but only one of the second. A long backlog therefore cannot
+    # block the event loop.
+
     def schedule(self) -> None:
         if not self._flush_due:
             self._flush_due = True
@@ -245,11 +254,7 @@ class RaftHost:
                 self._queue_flush()
 
     def _queue_flush(self) -> None:
-        """Flush in the next iteration of the event loop.
-
-        Only that flush continues a backlog, so that each iteration applies a bounded number of entries however many
-        connections, timers and syncs cause a flush in it.
-        """
+        """Flush in the next iteration of the event loop."""
         if not self._flush_queued:
             self._flush_queued = True
             self._loop.call_soon(self._run_queued_flush)
@@ -270,7 +275,8 @@ class RaftHost:
         engine = self.engine
         now = self._monotonic()
         try:
-            # The engine dispatches before it applies entries. The second dispatch sends what it has produced since.
+            # `flush` returns False if a backlog remains. It dispatches before it applies entries, so the second
+            # dispatch sends what it has produced since.
             if not engine.flush(now, self._dispatch, with_backlog):
                 self._queue_flush()
             self._dispatch()
@@ -371,9 +377,10 @@ class RaftHost:
             return
         peer = self._peers.known[head.source]
         if not messages and not peer.lost_ticks and self._peers.is_keepalive_due(peer, now):
-            # The frame is a keepalive. Send our own now, which saves this process a separate wakeup. Skip this while
-            # our connection to the peer is down. `lost_ticks` counts the ticks without it, and at two, the groups that
-            # the peer leads start their elections early. An extra tick would cause that although the peer is alive.
+            # A frame without messages is a keepalive. Ours is due too, and ticks send keepalives, so tick now to save
+            # this process a separate wakeup.
+            # Do not do so while our connection to the peer is down. Each tick then raises `lost_ticks`, and at two, the
+            # groups that the peer leads start elections. An extra tick would hasten that, although the peer is alive.
             self._ticker.tick_now()
         for message in messages:
             self.engine.step(message, now)
@@ -448,6 +455,7 @@ class RaftHost:
         if token.size:
             self._inflight_requests -= 1
             self._inflight_bytes -= token.size
+        # This also subtracts the size from the group's `waiting_bytes`.
         token.complete(result, error)
 
     def failed(self, token: PendingRequest, error: CurveError) -> None:
@@ -513,9 +521,9 @@ class RaftHost:
         if (
             self._inflight_requests >= self.config.max_queued_requests
             or self._inflight_bytes + size > self.config.max_queued_bytes
-            # `waiting_bytes` is the size of the group's unfinished proposals. A full WAL refuses proposals, except for
-            # one per group. The WAL may be full because the disk hangs and no segment can be prepared. A leader notices
-            # that, and hands over to another member, only if it has an entry that does not become durable.
+            # A full WAL still accepts one proposal per group, because the cause may be a hung disk. A leader notices a
+            # hung disk, and hands over, only if it has an entry that does not become durable. `waiting_bytes` is the
+            # size of the group's unfinished proposals.
             or (engine.log.stalled and replica.waiting_bytes > 0)
             # A group without a quorum keeps its uncommitted entries, and thereby old WAL segments. They must stay small
             # enough to be relocated, that is, rewritten at the end of the WAL, or the WAL could fill up.

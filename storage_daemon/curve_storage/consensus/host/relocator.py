@@ -8,15 +8,16 @@ A *checkpoint* syncs a group's state to its own files, after which the group nor
 entries. It still needs those after the index `releasable()`, and `needed_bytes()` is their size. A group's `raft` is
 None if its replica is damaged, and `installing` is set while a snapshot replaces the replica.
 
-Segments are freed oldest first. A *blocker* is a group that needs one in the older half of those in use. The entries
-that are kept for the receiver of a snapshot are *pinned*. The checkpointer calls `Relocator.run`, which takes the first
-of these steps that applies to each blocker:
+Segments are freed oldest first. A *blocker* is a group that needs one in the older half of those in use
+(`blocking_groups`). `needed_segments` counts those in use, and names only the groups that need the very oldest. The
+entries that are kept for the receiver of a snapshot are *pinned*. The checkpointer calls `Relocator.run`, which takes
+the first of these steps that applies to each blocker:
 
-1. If it needs few entries, *relocate* them: rewrite them all in one WAL batch, which must fit into one segment.
-2. If the WAL is nearly full and at least twice the copied size is freed, *copy* them over many batches and segments.
-   Other writes continue in between, and a final record makes the copies replace the originals.
-3. If it needs many entries and the WAL has at most one segment left, drop its pin. This is the last resort, because the
-   receiver then needs another snapshot.
+1. If the blocker is `small`, rewrite its entries in *one batch*. This depends on the other blockers too; see `_move`.
+2. If it is `worthwhile`, *copy* them over many batches and segments. Other writes continue in between, and a final
+   record makes the copies replace the originals.
+3. If the blocker is not `small` and the WAL has at most one segment left, drop its pin. This is the last resort,
+   because the receiver then needs another snapshot.
 
 The WAL's `pool` holds its segment files: `limit` is how many it may have, `files` how many exist, and `free` those that
 are ready for use. The WAL is *stalled* while appends wait for a free file.
@@ -65,8 +66,8 @@ class Relocator:
         """Rewrite the entries that keep old segments in use at the end of the WAL, unless there are too many of them.
 
         Args:
-            beyond_limit: The WAL is full, so first add one segment beyond its limit. Other writes may use the rest of
-                that segment.
+            beyond_limit: The WAL is full, so first add one segment beyond its limit. Other appends wait until this run
+                ends, and may then use the rest of that segment.
         """
         try:
             if beyond_limit:
@@ -113,14 +114,18 @@ class Relocator:
         ]
         size = host.config.log.segment_size
         total = sum(group.log.needed_bytes() for group in blockers)
-        # Two limits decide whether a group is relocated in one batch. Its own entries must fit into one segment, with
-        # room to spare for the state records with which a segment begins. And all blockers together must take at most
-        # an eighth of the WAL, because relocating more would fill much of the space that it frees.
+        # A blocker is `small` if its entries take at most this much:
+        #
+        #     The total is small (an eighth of the WAL)   `max_batch_bytes`, for each blocker
+        #     The total is large, in an emergency         `budget`, which is one `max_batch_bytes` for all together
+        #     The total is large, otherwise               0, because rewriting would fill much of the freed space
+        #
+        # A batch must fit into one segment, after the state records with which a segment begins.
         max_batch_bytes = size * 2 // 3
         total_is_small = total <= wal.pool.limit * size // 8
-        # In an emergency, the second limit is replaced by `budget`, the bytes that fit into one segment. The WAL is
-        # then at its size limit or its disk has no room for another file, so this segment may be the last that it gets.
-        # Taking the smallest groups first fits the most of them into it.
+        # In an emergency, the WAL is at its size limit or its disk has no room for another file. The next segment may
+        # be its last, so fit as many groups as possible into it, smallest first. `budget` is 0 outside an emergency,
+        # and is not consulted if the total is small.
         budget = max_batch_bytes if beyond_limit or (wal.pool.creation_failed and wal.stalled) else 0
         if budget and not total_is_small:
             blockers.sort(key=lambda group: group.log.needed_bytes())
@@ -128,7 +133,6 @@ class Relocator:
         for group in blockers:
             try:
                 needed = group.log.needed_bytes()
-                # Outside an emergency `budget` is 0, so no group is relocated in one batch unless the total is small.
                 small = needed <= (max_batch_bytes if total_is_small else budget)
                 if small and await self._relocate_with_retries(group):
                     budget -= needed

@@ -18,7 +18,8 @@ Start reading at `SnapshotSender._run`. A transfer (`_transfer`) has three steps
 
 The pieces come from the state machine's *source*, which describes the state at the log index `source.index`. A source
 that also streams the changes made during the transfer *advances* that index. The receiver then needs only the entries
-after the final index, which the commit tells it.
+after the final index, which the commit tells it. (The field `SnapshotBegin.source` is unrelated: it is the sender's
+ID.)
 
 Raft keeps two times for each member in its `Progress`: `active`, when it last replied, and `advanced`, when it last
 stored something. The addition of a new member (a learner) fails if either is too long ago.
@@ -178,9 +179,8 @@ class SnapshotSender:
     async def _transfer_slot(self, replication: Replication, member_id: int, *, is_retry: bool) -> AsyncIterator[None]:
         """Hold one of the slots that limit how many Raft snapshots this process sends concurrently.
 
-        Time spent queueing does not count against a learner's progress timeout, because other transfers may take hours.
-        If `is_retry` is set and this transfer fails too, its pieces do not count as progress: a disk that is too small
-        would accept some pieces on every attempt.
+        Adding a learner fails if `progress.advanced`, the time of its last progress, is too long ago. This adjusts that
+        time in two cases, so that the timeout measures only the learner itself.
         """
         if self._slots is None:
             self._slots = asyncio.Semaphore(self._host.config.snapshot_concurrency)
@@ -192,12 +192,16 @@ class SnapshotSender:
             replication.queued.discard(member_id)
         before = 0.0
         if (progress := replication.progress.get(member_id)) is not None:
-            # Move the time of the last progress forward by the time spent in the queue.
+            # Waiting for other transfers may take hours, and must not count. If the last progress was at 100 s and the
+            # wait lasted from 110 s to 500 s, the result is 490 s: the learner has still been idle for 10 s. If there
+            # was progress during the wait, only the time since then is added.
             progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
             before = progress.advanced
         try:
             yield
         except CurveError:
+            # The pieces of a retry that fails too are no progress. A disk that is too small would accept some pieces on
+            # every attempt, and never time out.
             if is_retry and progress is not None:
                 progress.advanced = before
             raise

@@ -232,7 +232,10 @@ class MultiRaftEngine:
         """
         before = self._ticked
         self._ticked = now
+        # A long gap between ticks means that the whole process did not run. This is unrelated to `set_apply_paused`.
         paused = now - before > self._config.pause
+        # While the shared disk counts as hung (`hangs`), replicas here avoid leadership. `begin`, below, enters that
+        # state, and `watch` leaves it once the disk has kept up for a while.
         if self._stall.hangs:
             self._stall.watch(self.groups.values(), now)
         if now < self.due and not paused:
@@ -540,6 +543,7 @@ class MultiRaftEngine:
         self.applied_entries += len(entries)
 
     def _on_role_change(self, group: Group, change: RoleChange) -> None:
+        # Like `group.leading`, this is the term in which the replica leads, or 0 if it does not.
         leading_term = change.term if change.role is Role.LEADER else 0
         if group.leading and leading_term != group.leading:
             self._abort(group, "leadership was lost, so it is unknown whether the request took effect")

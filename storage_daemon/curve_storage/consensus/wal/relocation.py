@@ -11,6 +11,10 @@ Entries that fit into one batch are moved by `relocate`. Larger amounts are copi
 other appends continue: call `begin_copying`, then `copy` as often as needed, then `end_copying`. The copies replace the
 originals only when the final record is durable. A truncation, a snapshot or the removal of the group before that
 cancels the copy.
+
+A group's log holds the entries after `base_index`, and still needs those after `releasable()`. The base class adds
+records to the open part at `segment.tail`, and advances that: `_write_entry` adds a log entry, and `_write` any other
+record. Both assume that there is space. `_put` is a `_write` that first reserves the space and numbers the record.
 """
 
 from __future__ import annotations
@@ -50,13 +54,12 @@ class RelocatingAppender(LogAppender):
 
         The entries are appended again after a TRUNCATE record, which removes the originals and everything after them.
         That is why they must be the group's last entries. A crash that kept the TRUNCATE record but tore the entries
-        would lose acknowledged data, so the three parts are written in this order:
+        would lose acknowledged data. So the entries are written first, behind a gap that is filled afterwards:
 
-            on disk:   | BATCH, TRUNCATE | the entries | BATCH |
-            written:         second          first       third
-
-        Until the second part is durable, recovery finds an invalid record in its place and no BATCH record after it. It
-        takes that for the end of the WAL and keeps the originals. Afterwards it finds all of the new entries.
+                            on disk                                   recovery after a crash
+            after step 1:   | (gap)           | entries |             stops at the gap, and keeps the originals
+            after step 2:   | BATCH, TRUNCATE | entries |             uses the new entries
+            after step 3:   | BATCH, TRUNCATE | entries | BATCH |     also knows that they were synced
 
         Returns:
             False if there is no space, or if these are no longer the group's last entries (a new leader may have
@@ -77,21 +80,22 @@ class RelocatingAppender(LogAppender):
             return False
         if self._current.tail + total > size:
             return False
-        # The first part has the entries. It leaves a gap for the second, and skips one number in the group's count of
-        # records (`chain`) for the TRUNCATE record.
+        # Step 1: the entries. A group's records are numbered in their order on disk (`chain`), and recovery takes a
+        # missing number for a lost record. The TRUNCATE record will precede the entries, so set its number aside.
         self._close_part()
         segment = self._current
         start = segment.tail
         chain = log.chain + 1
         log.chain += 1
         segment.tail += 2 * HEADER_SIZE
+        # This opens a part. The writes fill the list `_buffers`, until `_close_part` replaces it with a new one.
         self._batch.parts.append((segment.file, segment.tail, self._buffers))
         moves = []
         for entry, length in zip(entries, lengths, strict=True):
             moves.append(self._move_to_tail(log, entry.index))
             self._write_entry(log, entry, length)
         self._close_part()
-        # The second part fills the gap. It is closed without `_close_part`, whose padding would overwrite the entries.
+        # Step 2: fill the gap. This part is closed without `_close_part`, whose padding would overwrite the entries.
         end = segment.tail
         segment.tail = start
         self._batch.parts.append((segment.file, start, self._buffers))
@@ -99,9 +103,10 @@ class RelocatingAppender(LogAppender):
         self._write(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
         self._buffers = []
         segment.tail = end
-        # Reserving space opens the third part with a BATCH record. That proves that the entries were synced, so that
-        # recovery never mistakes damage to them for a torn write.
+        # Step 3: reserving space opens a part with a BATCH record. Without it, recovery would take later damage to the
+        # entries for a torn write.
         self._reserve_space(0)
+        # No segment is needed for the originals any more, but the current one is needed for the new entries.
         self._release_after(log.group, first - 1)
         segment.last[log.group] = log.last_index
         self._batch.moved.append((log, moves))

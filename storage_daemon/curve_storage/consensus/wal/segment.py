@@ -28,10 +28,16 @@ _NO_MAGIC: Final = bytes(len(MAGIC_BYTES))
 def erase(file: DiskFile) -> None:
     """Mark a segment file as free by zeroing the magic and inverting the rest of its first header.
 
-    The caller must sync the file. A crash may tear this write, or the later write that starts a new segment in the
-    file. Wherever it is torn, the result differs from the old header in more than one bit, so recovery cannot mistake
-    it for the old segment, with or without a flipped bit. Zeroing the header would not guarantee that. Raises
-    DiskFailed.
+    Recovery must tell a free file from a live segment whose first header is damaged. If the header is one flipped bit
+    away from a valid one, it assumes damage. So whatever a crash leaves of an erased header must differ from the old
+    one in more than one bit. Simpler ways of erasing fail when a write is torn:
+
+    - Zeroing the whole header: a torn write may change only one byte, which may have had only one bit set. Inverting a
+      byte changes all eight.
+    - Zeroing only the magic: the next segment in this file starts with the same magic. If that write is torn right
+      after the magic, the old header is complete again.
+
+    The caller must sync the file. Raises DiskFailed.
     """
     rest = file.read(len(MAGIC_BYTES), HEADER_SIZE - len(MAGIC_BYTES))
     file.write(0, [_NO_MAGIC + bytes(byte ^ 0xFF for byte in rest)])

@@ -213,8 +213,8 @@ class SharedLog(RelocatingAppender):
             log.restore(index, term, membership)
             # The snapshot counts as a checkpoint at this index.
             log.released = index
-            # The snapshot replaces all entries after index 0. This frees only the segments of those written so far, and
-            # not those of entries that are appended before this record is durable.
+            # The group needs none of its entries so far, so keep no segment for them (0 means all entries). Older
+            # segments are noted in `batch.lowered`, and are released by `finish` once this record is durable.
             self._release_after(log.group, 0)
             return True
 
@@ -309,11 +309,15 @@ class SharedLog(RelocatingAppender):
         The batch may have moved entries to a newer segment, truncated logs or removed Raft groups.
         """
         self._synced = batch.sequence
-        # A copy frees a segment only if it includes the group's last entry there (`segment.last`), and a truncation
-        # lowers that index (`lowered`). Relocations must be applied first. Suppose that a segment has the entries 1 to
-        # 20, and that this batch completes a copy of 1 to 10 and then truncates the rest. In the other order, `last`
-        # would be 10, so the copy would free the segment. Recovery would then start at the next segment, whose state
-        # record still says that the log ends at 20. It would take 20 as the base, and ignore the copies as obsolete.
+        # Apply relocations before truncations (`lowered`), or a copy could free a segment that recovery still needs. A
+        # copy frees a segment if it includes `segment.last`, the group's last entry there. For example, a segment has
+        # the entries 1 to 20. This batch completes a copy of 1 to 10, and then truncates 11 to 20.
+        #
+        #     Relocations first:  `last` is 20, which was not copied. The segment stays.
+        #     Truncations first:  `last` is 10, which was copied. The segment is freed.
+        #
+        # In the second case, recovery would start at the next segment, whose state record says that the log ends at 20.
+        # It would conclude that the entries up to 20 were discarded, and ignore the copies.
         self._apply_relocations(batch)
         for segment, group, last in batch.lowered:
             segment.last[group] = min(segment.last.get(group, last), last)

@@ -4,6 +4,9 @@ A partition is reported for the claims (PVCs) whose I/O is stalled although no o
 two kinds. If copysets have no leader although the MDS sees all their replicas as healthy, the disks cannot reach each
 other. If the requests of a node get no answer although the disks are healthy and responsive, the node cannot reach the
 disks. Both need two states of the cluster, `before` and `state`, because a short stall is normal.
+
+A *replica set* stands for all copysets that have the same disks and the same health. `state.volumes_on` tests each
+replica set with a function, and returns the names of the volumes that have data in one that passes.
 """
 
 from __future__ import annotations
@@ -49,8 +52,8 @@ def _can_explain_stall(finding: Finding) -> bool:
     """Return whether a finding names a cause of stalled I/O, rather than a symptom that a partition has too."""
     if finding.code in ("volume_stalled", "copyset_unavailable", "replica_behind"):
         return False
-    # The catalog gives a `link` to each kind of finding that concerns a component on which claims depend. A nearly full
-    # pool has none, but writes may be waiting for space in it.
+    # A finding's `link` names the component that it concerns, such as "disks", if claims depend on that component. Any
+    # such finding may explain a stall. A nearly full pool has no link, but writes may be waiting for space in it.
     return bool(entries()[finding.code].link) or finding.code == "pool_nearly_full"
 
 
@@ -68,8 +71,10 @@ def _find_unanswered(state: ClusterState, before: ClusterState) -> dict[str, set
     # A disk is responsive if it holds no request, or if it still completes syncs.
     responsive = {disk for disk, load in loads.items() if disk not in holding or load.syncs}
     busy = set(state.volumes_on(lambda each: not responsive.issuperset(each.disks)))
-    # Leave out the volumes whose requests may wait for something else: one without a placement for the space for its
-    # first segment, a shared one for its ownership, and a throttled one for its I/O limit.
+    # Leave out the volumes whose requests may be waiting for something other than the network:
+    # - A volume with an empty `placement` is in no replica set yet. It may be waiting for its first segment.
+    # - A shared volume may be waiting for its ownership.
+    # - A throttled volume is waiting for its I/O limit.
     names = {str(v.id): v.name for v in state.volumes if v.placement and not v.shared and v.name not in busy}
     for _, labels, rates in changes(before, state, "curve_volume_throttled_seconds_total"):
         if rates.get("curve_volume_throttled_seconds_total"):

@@ -30,18 +30,21 @@ from curve_storage.fs.protocol.requests.referrals import (
 async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
     """Let the partition of `ino` add a name to the root directory. Return False if another partition uses the name.
 
-    The command that adds the name fails with EREMOTE if the assignment has been released in between. Repeat both then.
+    The caller then creates the entry with a command of its own. If that fails with EREMOTE, the assignment has been
+    released in between, and the caller must repeat both steps.
     """
     wanted = ino >> INO_BITS
     while True:
-        # Partition 0 needs no referral to itself. For it, the name only has to be free of one.
+        # Get the name's entry in the root. AddReferral returns the existing entry if there is one, and else the new
+        # referral. Partition 0 needs no referral to itself, so it only looks the name up.
         if wanted:
             entry = (await metadata.execute(ROOT_INO, AddReferral(name, wanted, _now(metadata)))).entry
         else:
             entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
         assigned = 0 if entry is None else entry.ino >> INO_BITS
         if entry is None or assigned == 0:
-            # The name is free, or is an ordinary entry of partition 0.
+            # There is no referral, which is all that partition 0 needs. Another partition gets here only if the name is
+            # taken by an ordinary entry of partition 0.
             return wanted == 0
         accept = AcceptName(name, entry.ticket)
         if assigned == wanted and not (await metadata.execute(ino, accept, expected=(errno.ESTALE,))).errno:

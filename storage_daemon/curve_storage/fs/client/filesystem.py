@@ -5,10 +5,16 @@ File content has close-to-open consistency. close returns once the metadata clie
 data either uploaded or journaled. open checks whether the kernel's cached pages belong to the current version. Methods
 raise OSError for errors that an application should see, and CurveError for all others.
 
-When acknowledged writes are dropped, every handle that is open gets the error from its next write, and from fsync and
-close. The inode keeps the error too, here and at the metaserver, until an fsync has reported it. An error that close
-returns does not count, because nobody receives it when a process exits. A repeated fsync through one of those handles
-fails again until the handle has written something, so that a retry is not mistaken for success.
+When acknowledged writes are dropped, the application must learn of it. The error is recorded for each open handle
+(`handles.errors`). For handles that are opened later, it is also recorded for the inode, both here
+(`handles.inode_errors`) and at the metaserver (`Inode.write_error`). The calls on a handle with an error do this:
+
+    Call    Before fsync has reported the error             Afterwards (`handles.reported`)
+    write   Fails once (`handles.failed_write`).            Clears the handle's error, and proceeds.
+    close   Fails, and clears nothing.                      Succeeds.
+    fsync   Fails, and clears the inode's two records.      Fails again, so a retry is not taken for success.
+
+close leaves the inode's error in place because nobody receives its result when a process exits.
 
 A write is normally *staged*: it is appended to a file on the node's disk, and later *flushed*, which uploads its data
 and commits it at the metaserver (see `open_file`). A *handle* is the number by which the kernel refers to an open file.
@@ -25,8 +31,10 @@ An `OpenFile` has these fields for that purpose:
 
 - `page_versions`: For each handle, the version that the cached pages are known to have. It decides whether the pages
   survive a lock, and whether the next open keeps them.
-- `kernel_stamp`: The mtime and the version in the attributes that the kernel has last fetched.
-- `announced_version`: The last version that the kernel has learned of, which includes those of its own writes.
+- `kernel_stamp`: The mtime and the version in the attributes that the kernel has last fetched. The mtime tells whether
+  the kernel will notice a change by itself.
+- `announced_version`: The last version that the kernel knows of. Unlike `kernel_stamp`, it advances with the kernel's
+  own writes. If the kernel fetches version 4 and then writes, they are 4 and 5. Version 6 is then another mount's.
 - `kernel_size`: The size up to which the cached pages hold content, and not the zero padding of the last page.
 """
 
@@ -216,6 +224,8 @@ class Filesystem:
         """
         if not self._may_be_mapped(inode.ino):
             return inode
+        # Act as if the whole file had been written once more, except for the preallocated ranges, which count anyway.
+        # Existing data is not counted twice, because `Inode.allocated_bytes` is capped at the end of the file.
         return replace(inode, stored_bytes=inode.stored_bytes + inode.size - overlap(inode.preallocated, 0, inode.size))
 
     async def query_inode(self, ino: int, query: BaseQuery[InodeReply]) -> Inode:
@@ -578,8 +588,11 @@ class Filesystem:
         file = self.files.get(inode.ino)
         if file is None:
             return
-        # The content has changed behind the kernel's back if it has neither fetched this version nor written it. If the
-        # size or the mtime differs too, the kernel drops its pages by itself, which is too late only for growth.
+        # Another mount has changed the content if the kernel has neither fetched this version nor written it.
+        #
+        #     The file has grown.                 The kernel would drop its pages too late, so drop them now.
+        #     Size and mtime are as before.       The kernel would miss a change, so drop them if there is one.
+        #     Size or mtime differs otherwise.    The kernel drops them by itself.
         kernel_mtime, kernel_version = file.kernel_stamp
         is_changed = inode.version not in (kernel_version, file.announced_version)
         looks_unchanged = inode.size == file.kernel_size and inode.mtime == kernel_mtime
@@ -604,7 +617,8 @@ class Filesystem:
     def announce_version(self, inode: Inode) -> bool:
         """Record the content version that the kernel is about to get in `inode`, and return whether it is new to it.
 
-        True means that another mount has changed a file that is open here.
+        The handlers of GETATTR and SETATTR call this. True means that another mount has changed a file that is open
+        here, and they then forbid the kernel to cache their reply.
         """
         file = self.files.get(inode.ino)
         if file is None or file.announced_version == inode.version:

@@ -1,8 +1,9 @@
 """Measure the space that each volume takes in a copyset. This reads only tables in memory.
 
-A chunk with snapshots is stored in its ordinary file, the *base*, and in sparse *layer* files with the blocks that were
-written after each snapshot (see `copyset.layer_stack`). Together they are its *stack*. A base is preallocated, so it
-always counts as a whole chunk. A cloned chunk reads the blocks that it has not written from its *origin*.
+A chunk with snapshots is stored as a *stack* of files, its *layers*, oldest first (see `copyset.layer_stack`). One
+layer may be the *base*, the ordinary chunk file, which has the chunk's own ID. It is preallocated, so it always counts
+as a whole chunk. The other layers are sparse files with the blocks that were written after a snapshot. A cloned chunk
+reads the blocks that it has not written from its *origin*.
 
 The figures of a volume (`wire.snapshots.VolumeUsage`) are:
 
@@ -10,6 +11,8 @@ The figures of a volume (`wire.snapshots.VolumeUsage`) are:
 - `allocated`: the part of `stored` that its present contents would take without its snapshots.
 - `unshared`: the part of `stored` that no snapshot or clone includes.
 - `shared`: what its present contents read from the files of each other volume.
+
+The variable `cuts` is the copyset's record of a volume's snapshots, which `cuts.live` lists.
 """
 
 from __future__ import annotations
@@ -46,8 +49,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
             cuts = layers.volumes.get(owner)
             usage.stored += CHUNK_SIZE
             usage.allocated += CHUNK_SIZE
-            # The chunk has only its base, and has not changed since any snapshot. `cuts.live` lists the volume's
-            # snapshots, all of which therefore count as including it.
+            # The chunk has only its base, so every snapshot counts as including it. A clone may still read it through a
+            # deleted snapshot. A volume without `cuts` has neither snapshots nor clones in this copyset.
             if cuts is None or (not cuts.live and not layers.has_clones(chunk)):
                 usage.unshared += CHUNK_SIZE
         work += 1
@@ -55,7 +58,8 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
             work = 0
             await pause()
     for owner, usage in found.items():
-        # Also report a snapshot number that a writer has used here and that the MDS has not confirmed yet.
+        # A writer that makes up a snapshot number causes a snapshot that takes space and that the MDS does not know.
+        # The MDS finds and removes such snapshots by this field.
         if (cuts := layers.volumes.get(owner)) is not None and cuts.is_unannounced:
             usage.unannounced_sn = cuts.sn
     return found
@@ -75,8 +79,9 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
     usage.unshared += unshared
     # This estimate of the CPU time only decides when `measure` pauses.
     work = 4 + len(stack.layers) // 3
-    # The common case is a chunk that is no clone and has data in its newest layer. Without snapshots, all its layers
-    # would be merged into the base, so it would take exactly that file.
+    # A shortcut for the common case, with the same result as the code below. Without an origin, nothing is shared.
+    # `data` is the mask of a layer's blocks that are not zeros. Nothing hides those of the newest layer, so if it has
+    # any, the chunk has present contents of its own and needs its base.
     if base and stack.origin is None and stack.layers and stack.layers[-1].data:
         usage.allocated += base
         return work
@@ -89,8 +94,9 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
     own = visible.pop(stack.volume, 0).bit_count() * BLOCK_SIZE
     for owner, blocks in visible.items():
         usage.shared[owner] = usage.shared.get(owner, 0) + blocks.bit_count() * BLOCK_SIZE
-    # If the chunk has a base and any block of its own, it would keep that whole file. Otherwise it needs only its own
-    # visible blocks, or the files that no snapshot includes if those are larger.
+    # Without snapshots, the chunk's own blocks would be merged into its base, if it has one, and take that whole file.
+    # Otherwise only the blocks themselves count. But what is not `allocated` is blamed on snapshots, so the files that
+    # no snapshot includes must count in full. They can exceed `own`: a layer with one block also has a header.
     usage.allocated += base if base and own else min(CHUNK_SIZE, max(own, unshared))
     return 4 * work + 2 * len(owners)
 

@@ -12,10 +12,11 @@ is a hole. A mount may record a change in its local write-behind *journal*, and 
 A coroutine may be started here without an asyncio task (see `aio.eager`). It calls `eager.ensure_task` before it uses a
 store, because timeouts need a task.
 
-A file system can have several stores, so an upload is retried at two levels. If only one store is writable, a failed
-object raises Unavailable, and the `_with_retries` around `_put` repeats that object. Otherwise `StoreSet.put` raises
-another error, which passes through that loop, and `StoreSet.upload` starts the whole slice again in the next store.
-`_upload` repeats that if no store is available.
+A file system can have several stores, and all objects of a slice go to the same one. What is repeated after a failed
+upload therefore depends on how many stores are writable:
+
+- With one store, only the failed object is uploaded again.
+- With several, the whole slice starts again in the next store. If none is available, that round is repeated.
 
 Prefetching guesses, so it has a *budget* of bytes. Each prefetch spends its size, and reading the slice earns that back
 with a bonus. Prefetching therefore stops by itself when its downloads go unused.
@@ -402,9 +403,9 @@ class SliceStore:
         while sum(self._costs.values()) + cost > _MAX_READ_AHEAD_BYTES:
             done = [key for key, task in self._blocks.items() if task.done()]
             victims = [key for key in done if key in self._consumed]
-            # If no block has been read to its end, an unread one goes only with `evict_unread`, or if it is of the
-            # minimum cost and the new one is larger. Such small blocks may belong to prefetched files that are never
-            # opened.
+            # Prefer blocks that have been read to their end. Otherwise `evict_unread` allows any block to go. Without
+            # it, only a block of the minimum cost may go, and only for a larger one: it may be a small prefetched file
+            # that is never opened.
             victims = victims or [key for key in done if evict_unread or self._costs[key] == _MIN_BLOCK_COST < cost]
             if not victims:
                 return False

@@ -1,9 +1,12 @@
 """Staging files, which hold uncommitted writes on the node's disk so that they survive a process crash.
 
-A file named `<ino>.<number>` is a sequence of records. Each has an offset (u64), a length (u32), a time (i64), the
-checksum of the data and the CRC32C of these fields, all little-endian, followed by the data. The second checksum is
-seeded with the record's position and the first record's checksum, so stale data from another file or position is never
-accepted. The files are never synced, and are not read after a reboot; close and fsync commit the data instead.
+A file named `<ino>.<number>` is a sequence of records. Each has an offset (u64), a length (u32), a time (i64), a *data
+checksum* and a *header checksum*, all little-endian, followed by the data. The header checksum is the CRC32C of the
+fields before it. It is seeded with the record's position and with the data checksum of the file's first record, so
+stale data from another file or position is never accepted. The files are never synced, and are not read after a reboot;
+close and fsync commit the data instead.
+
+`read_verified` and `read_into` verify the data checksums. `parts` and `read` do not.
 
 A record whose offset is `_COMMITTED_MARKER` tells the next data process the file offset (u64) below which all earlier
 writes have been committed.
@@ -313,7 +316,8 @@ class EncryptedStagingFile(StagingFile):
     def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
         data_bytes = decrypted_size(length - SALT_BYTES)
         super()._index_write(offset, data_bytes, time, checksum)
-        # The record also has the salt and the tags.
+        # The base class indexes the plaintext, and has advanced `size` by that length. The file also holds the salt and
+        # the tags.
         self.size += length - data_bytes
 
     def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:
