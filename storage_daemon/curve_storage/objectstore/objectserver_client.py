@@ -196,7 +196,8 @@ class ObjectServerClient:
                 # timeout, the link to the holder may be broken in the same way. Relaying avoids that link.
                 if timed_out or redirected:
                     self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
-                # A ping has a short timeout of its own, which says nothing about the timeout of requests.
+                # From here on, `timed_out` means that the request itself timed out. A ping has a short timeout of its
+                # own, and its failure is treated as a broken connection.
                 timed_out = timed_out and not pinging
                 # The server's machine may have failed silently, and its host name may now resolve to another one.
                 if timed_out:

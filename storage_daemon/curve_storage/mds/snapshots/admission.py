@@ -3,9 +3,10 @@
 A clone writes to the disks of its source, so the space of the pool says little about whether it fits. It also keeps
 every snapshot in its chain alive, and reads through all of them.
 
-A *chain* is the snapshots that a volume reads through: a clone of a clone has a chain of two. `EntryRecord.sources`
-lists a volume's own links as (volume ID, snapshot number). A clone has one in another volume, and a rollback adds one
-in the volume itself. To *flatten* a volume is to copy the shared data into it, which ends the chain there.
+A volume's *chain* is the snapshots that it reads through, each of which is a *link*. A clone of a clone has two links.
+To *flatten* a volume is to copy the shared data into it, which ends the chain there.
+
+The source of a clone may be a deleted volume, because snapshots outlive their volume and can still be cloned.
 """
 
 from __future__ import annotations
@@ -30,10 +31,16 @@ MAX_CHAIN = 32
 
 
 def _links(tables: Tables, entry: EntryRecord | None) -> Iterator[EntryRecord]:
-    """Yield a volume once for each snapshot that it reads through, and then do the same for its source.
+    """For each link of a volume's chain, nearest first, yield the volume that has this link.
 
-    A rollback counts only once its snapshot is deleted, so that switching between snapshots makes no chain. A deleted
-    snapshot stays, marked as `hidden`, for as long as a volume reads through it.
+    `entry.sources` lists the snapshots that a volume reads directly, as (volume ID, snapshot number):
+
+    - A snapshot of another volume, from which it was cloned, is always a link.
+    - A snapshot of its own, to which it was rolled back, is a link only if the user has deleted it (`hidden`).
+      Switching between existing snapshots thus makes no chain.
+
+    For example, C is a clone of B, which is a clone of A. B was rolled back to a snapshot that is now deleted. For C,
+    this yields C, B, B.
     """
     while entry is not None:
         own = tables.snapshots.get(entry.id, {})
@@ -61,12 +68,13 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
 def may_grow(ledger: SpaceLedger, entry: EntryRecord) -> bool:
     """Return whether a clone may take the extra space that it needs to copy the data it shares (to be flattened).
 
-    An existing volume is charged its full size already. A deleted one is not, so it may grow only while its tenant is
-    within the limit for deleted volumes. The size of the copy is not estimated.
+    An existing volume always may, because it is charged its full size already.
+
+    A deleted volume is flattened to shorten the chain of its clones. It is charged only what it stores, so the copy
+    increases its charge. To bound that, a tenant's deleted volumes may together store as much (`kept`) as the snapshots
+    of its existing volumes may (`limit`). Only the present amount is tested; the size of the copy is not estimated.
     """
     totals = ledger.totals(entry.pool, tenant_of(entry.owner, entry.labels))
-    # `kept` is what the tenant's deleted volumes store for snapshots and clones, and `limit` the sum of the snapshot
-    # space limits of its existing volumes.
     return entry.parent != TRASH_ID or totals.kept <= totals.limit
 
 
@@ -102,7 +110,7 @@ def check_disks(
     tables = context.tables
     factor = context.config.over_provisioning
     pool = pools.require_pool(source.pool).id
-    # The first clone of a deleted volume takes the place of that volume, whose data is on the disks already.
+    # A successor is the only live clone of a deleted volume. It takes over data that is on the disks already.
     is_successor = source.parent == TRASH_ID and not tables.has_live_clones(source.id)
     for disk, size in sorted(needed.items()):
         # A full copy could not avoid a disk that is in every copyset.

@@ -4,16 +4,20 @@ A *cut* is the list of a volume's snapshots that its copysets are sent (`volumes
 snapshot that is missing from it. A cut is outstanding while `sent_cut_version` differs from `cut_version`. A *hidden*
 snapshot is one that users do not see, and that exists only for the volumes that share its data.
 
-`pending_clone` marks a clone or rollback that has been committed, but not yet carried out in the copysets. A rollback
-gives the volume new segments. The replaced ones are *held*: they are kept for the snapshots that include them. To
-*retire* a segment is to make its copysets discard the data that no snapshot includes. A retired segment whose last
-snapshot is gone is *freed*. It keeps a record, because its chunks stay allocated until the volume is removed.
+`pending_clone` marks a clone or rollback that has been committed, but not yet carried out in the copysets.
 
-`tables.changed_layered` is the work list. The tables add a volume that has had snapshots or is a clone whenever its
-records change, and the cleaner removes it when nothing is left to do.
+A rollback gives the volume new segments, but its snapshots still need the old ones. An old segment has three states:
 
-A *purged* volume was deleted permanently (status DELETING). It is *removable* once no snapshot or clone needs its data,
-and is then left to `volumes.gc`.
+    State    Data in the copysets           Record in the MDS
+    held     all of it                      a held record
+    retired  only what snapshots include    a held record with `retired` set
+    freed    none; no snapshot includes it  a freed record, so that its chunks are deleted with the volume
+
+A *purged* volume was deleted permanently (status DELETING). While snapshots or clones need it, its current segments are
+retired too, which `entry.retired` records. After that it is *removable*, and is left to `volumes.gc`.
+
+`tables.changed_layered` is the work list. The tables add a clone or a volume that has had snapshots whenever its
+records change, or those of one of its clones. The cleaner removes it when nothing is left to do.
 """
 
 from __future__ import annotations
@@ -94,7 +98,8 @@ class SnapshotCleaner:
         try:
             if volume in tables.entries and not tables.is_removable(tables.entries[volume]):
                 await self._clean(volume)
-            # Hidden snapshots and held segments are not unfinished work. Only a change of the records can release them.
+            # Hidden snapshots and held segments are not unfinished work. They wait until a snapshot is deleted, or a
+            # clone is flattened or removed. Each of those events puts this volume back on the work list.
             is_done = not self._is_unfinished(tables.entries.get(volume))
         except NotLeader:
             raise
@@ -142,7 +147,7 @@ class SnapshotCleaner:
                 await context.state.commit(replace(entry, retired=True))
 
     async def _free_held_segments(self, volume: int) -> None:
-        """Discard the present contents of replaced segments, and forget the segments that no snapshot uses."""
+        """Retire the segments that rollbacks have replaced, and mark as freed those that no snapshot includes."""
         context = self._context
         tables = self._tables
         entry = tables.entries.get(volume)
@@ -158,8 +163,8 @@ class SnapshotCleaner:
                 return
             async for batch in batches(new, MAX_CHANGES):
                 await context.state.commit(*(replace(each, retired=True) for each in batch))
-            # A copyset receives cuts only while it has a segment of the volume. It must therefore learn of every
-            # deleted snapshot before a segment is freed, or it would keep that snapshot's data.
+            # It is the cut that makes a copyset drop a deleted snapshot's data. Cuts go to the copysets of current and
+            # held segments, but not to those of freed ones. A segment is therefore freed only after the cut is sent.
             if entry.sent_cut_version == entry.cut_version:
                 # Each segment takes two changes: its held record is deleted, and a record of a freed segment is added.
                 async for batch in batches(list(tables.held[volume].values()), MAX_CHANGES // 2):

@@ -191,7 +191,8 @@ class Clones:
                 todo="Make a full copy instead",
             )
         names = paths.split_new(target.path)
-        # What the clone shares with a deleted source is charged to the pool already, and is not needed twice.
+        # A snapshot outlives its volume, so the source may be a deleted volume. The clone then takes over the charge
+        # for the data that it shares. The pool needs no new space for these `inherited` bytes.
         inherited = self._space.ledger.inheritance(volume, (snapshot or source).size)
         with self._space.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)
@@ -282,9 +283,9 @@ class Clones:
                         where=where,
                         todo="Retry",
                     )
-                # Clients that have the volume open know only the old segments, so a new epoch must fence them. The next
-                # three fields describe the writers of the old epoch, and are reset with it. The rollback makes the
-                # volume share its own snapshot's data, which can lengthen its chain and so call for flattening.
+                # Clients that have the volume open know only the old segments, so a new epoch must fence them. It has
+                # had no writer, so the history of writers (`generation`, `hosts` and `attach_epoch`) is cleared.
+                # The volume will share its own snapshot's data, which can lengthen its chain and call for flattening.
                 entry = replace(
                     entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0,
                     status=CLONING, rollback_id=request_id,
@@ -298,10 +299,13 @@ class Clones:
     async def _with_pending_clone(self, entry: EntryRecord, snapshot: SnapshotRecord) -> EntryRecord:
         """Return a volume with a pending clone of, or rollback to, a snapshot. The caller stores it.
 
-        All new segments share one serial number, the leading part of their chunk IDs. It also encodes the volume's new
-        `sn`, which `birth_of` extracts. The serial number thus determines every new segment record, and a repeated
-        `complete` arrives at the same ones. The new `sn` is above the numbers of the source snapshot and of all the
-        volume's own, so none of those includes the new segments.
+        One reserved number, `serial`, determines all new segments, so a repeated `complete` arrives at the same ones:
+
+        - Their chunk IDs consist of `serial` and the position in the volume.
+        - They are born at `birth_of(serial)`, which is `serial // 32`. That becomes the volume's `sn`.
+
+        No existing snapshot may include the new segments, so `serial` must be large enough. For example, a volume with
+        `sn` 9 is rolled back to snapshot 4. Its new `sn` must be at least 9, so `serial` is at least 9 * 32.
         """
         serial = await chunk_ids.reserve_for_clone(self._context, max(entry.sn, snapshot.sn + 1))
         return replace(
@@ -309,6 +313,7 @@ class Clones:
             pending_clone=PendingClone(snapshot.volume, snapshot.sn, serial),
             sources=tuple(sorted({*entry.sources, (snapshot.volume, snapshot.sn)})),
             sn=chunk_ids.birth_of(serial),
+            # `next_epoch` advances any counter that must never repeat, not only epochs.
             cut_version=self._context.next_epoch(entry.cut_version),
         )
 
@@ -346,10 +351,13 @@ class Clones:
             async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
                 requests = _clone_requests(volume, pending, (sources[index] for index in indices))
                 await self._caller.request_all(MessageType.CLONE, requests, timeout)
-            # CLONE has allocated the chunks that have a source, so only the empty segments remain to be announced to
-            # their copysets. `pending.generation` is 0 unless the metadata was restored, which may have moved the
-            # source's chunks. All segments are then announced with that generation, so that they supersede the chunks
-            # that the interrupted attempt may have left in other copysets.
+            # `announce` makes the copysets allocate the chunks of segments. CLONE has done that for the segments that
+            # have a source, so normally only the empty ones remain.
+            #
+            # The exception is a restore of the metadata during this operation. It may have given up copysets that did
+            # not answer, and assigned their chunks to others. If such a copyset returns, a chunk exists twice. The
+            # restore has therefore set `pending.generation`, a rank that is otherwise 0. All segments are announced
+            # with it, and of two copies of a chunk, the one with the higher rank is valid.
             remaining = (segments[index] for index in segments if pending.generation or index not in sources)
             await self._allocations.announce(volume, remaining, timeout, generation=pending.generation)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))

@@ -1,20 +1,16 @@
 """Measure the space of volumes and their snapshots for the ledger, and enforce the limit on it.
 
-*Held* bytes are those that a volume stores only for its snapshots. Its *limit* for them is a percentage of its size,
-and is enforced only by refusing further snapshots and clones. The *ledger* (`view.ledger`) *charges* each volume its
-full size plus what it holds, and a pool is *overcommitted* if the charges exceed its capacity.
+The module has three jobs:
 
-Overwriting a volume after a snapshot can therefore take space that was promised to other volumes. The *reserve*
-(`view.space_reserve`) protects those: it *blocks* volumes that store more than their size, so that their writes get no
-more space on nearly full disks, and wait.
+- It measures. The *ledger* (`view.ledger`) *charges* each volume its full size plus its *held* bytes, which it stores
+  only for its snapshots. A deleted volume is charged an *estimate* until it has been measured again.
+- It enforces each volume's *limit* on held bytes, a percentage of its size, by refusing further snapshots and clones.
+- It protects the other volumes. Overwriting a volume after a snapshot adds held bytes even beyond the limit, and can
+  take space that was promised to others. Such a volume is *blocked*: on nearly full disks, its writes wait for space.
+  The *reserve* (`view.space_reserve`) is the list of the blocked volumes and of those disks.
 
-A *layer* is a file on a chunkserver with the blocks of a chunk that were written after a snapshot, or to a clone. A
-*tenant* is the namespace of a volume's PVC, or else its owner. Each tenant has a *share* of the trash that others
-cannot purge (`view.trash`).
-
-A clone shares the data of snapshots of other volumes, its *sources*. To *flatten* it is to copy that data into it,
-after which it no longer keeps its sources from being freed. A *hidden* snapshot, such as one that was deleted, exists
-only for its clones. A deleted volume is charged an *estimate*, all of its segments, until it has been measured again.
+A *tenant* is the namespace of a volume's PVC, or else its owner. To *flatten* a clone is to copy into it the data that
+it shares with its *sources*. A *hidden* snapshot, such as one that was deleted, exists only for its clones.
 """
 
 from __future__ import annotations
@@ -130,13 +126,15 @@ class SpaceMeter:
                 continue
             capacity = self._space.installed_capacity(pool.name)
             charged = ledger.totals(pool.name).charged
-            # Nothing is blocked unless the pool is overcommitted and some volume exceeds its size.
+            # Nothing is blocked unless the pool is overcommitted (charged above its capacity) and some volume stores
+            # more than its size.
             if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
                 continue
-            # Trash beyond the tenants' shares counts as free space, because it is purged when a disk is full.
-            # `choose_to_purge` only computes, and asking it for `charged` bytes yields all such trash. If that is 2% of
-            # the pool, for example, the disks may be 2% fuller, but no fuller than where the purging begins.
+            # Trash that may be purged early is as good as free space. To learn its total, ask how much purging could
+            # free of all that is charged. Nothing is purged by this call.
             _, purgeable = trash.choose_to_purge(ledger, pool.name, capacity, charged)
+            # `limit` is here the used fraction above which a disk is short of space. If purgeable trash is 2% of the
+            # pool, a disk may be 2% fuller than `RESERVED_ABOVE`, but no fuller than where the purging begins.
             limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
             short = {disk for disk in disks if used_fractions[disk] > limit}
             # Block the volumes with the largest excess, until that adds up to the overcommitment which purging would
@@ -217,12 +215,17 @@ class SpaceMeter:
         return None
 
     async def _remove_forged_snapshot(self, volume: int, usage: VolumeUsage) -> None:
-        """Adopt a snapshot number that a writer has made up, so that the next cut drops the snapshot that it caused.
+        """Remove a snapshot that a writer has caused by making up a snapshot number.
 
-        Every write carries the volume's snapshot number. A writer can bring a new number to a copyset before the MDS's
-        *cut*, the message that lists the snapshots, arrives there. The copyset then takes a provisional snapshot, and
-        accepts no further number until a cut confirms this one. If the MDS never issued the number, no such cut would
-        come. Raising `cut_version` makes the snapshot cleaner send one, without that snapshot.
+        The MDS announces a snapshot to the copysets in a *cut*: the volume's new snapshot number and its list of
+        snapshots. Writes carry that number too, and can arrive before the cut. A writer can abuse this:
+
+        1. It writes with a number that the MDS never issued.
+        2. The copyset takes a provisional snapshot, and accepts no further number until a cut confirms this one.
+        3. No such cut comes. The copyset reports the number as `unannounced_sn`.
+
+        The remedy is to make that number the volume's `sn`, and to raise `cut_version`. The snapshot cleaner then sends
+        a cut with that number. Its list lacks the provisional snapshot, so the copyset drops it.
         """
         context = self._context
         async with context.locks.hold(volume):
@@ -231,9 +234,9 @@ class SpaceMeter:
             # restore of the metadata, postpones the step to a later measurement.
             if entry is None or usage.unannounced_sn <= entry.sn or entry.pending_clone or self._tables.restore:
                 return
-            # The cut lets the writer forge another number, and each one can add layers. It is therefore withheld while
-            # the volume holds more than genuine snapshots could. A backup may still take one at the limit plus the
-            # volume's size, and overwriting the volume afterwards adds that size again.
+            # After the cut, the writer can forge another snapshot. The cut is therefore withheld while the volume holds
+            # more than genuine snapshots could. For a volume of 10 GiB with a limit of 5 GiB, that is 25 GiB: a backup
+            # may exceed the limit by one size and take a snapshot at 15 GiB, and overwriting then adds 10 GiB.
             if usage.held > snapshot_space.limit_of(entry.size, entry.labels) + 2 * entry.size:
                 return
             version = context.next_epoch(entry.cut_version)
@@ -321,7 +324,10 @@ class SpaceMeter:
         for snapshot in self._tables.snapshots_of(entry.id):
             clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []
             accounts = (ledger.account(clone.id) for clone in clones)
+            # The snapshot goes only if all its clones go. A clone is IN_USE if it is not deleted, or if a snapshot or
+            # clone in use needs its data.
             if all(account is not None and account.need is not Need.IN_USE for account in accounts):
+                # Purging a clone frees its data only if its own deleted clones are purged with it.
                 together = {each for clone in clones for each in ledger.purged_with(clone.id)}
                 if ledger.tenants_of(together) == {tenant}:
                     chosen |= together

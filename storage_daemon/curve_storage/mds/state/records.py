@@ -86,9 +86,11 @@ class Origin(msgspec.Struct, frozen=True):
 class PendingClone(msgspec.Struct, frozen=True):
     """An unfinished clone of, or rollback to, snapshot number `sn` of `volume`.
 
-    All segments that it creates have the serial number `serial` in their chunk IDs. A restore of the metadata sets
-    `generation`, because it may have moved the source's chunks to other copysets, and the clone must follow them. If a
-    chunk then exists in two copysets, the one with the higher generation is valid.
+    Attributes:
+        serial: The serial number in the chunk IDs of all segments that it creates.
+        generation: A rank for its chunks, unrelated to `EntryRecord.generation`. It is 0 unless a restore of the
+            metadata has interrupted the operation. A restore may give up copysets that do not answer, so the second
+            attempt may put a chunk into another copyset than the first did. The copy with the higher rank is valid.
     """
 
     volume: int
@@ -157,7 +159,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         pending_restore: The instant restore that is filling the volume; see `volumes.instant_restores`.
         data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
-        properties: What follows its data into every copy. Its snapshots have the same, and so do not store them.
+        properties: Settings on which its data depends, such as the sector size. Every snapshot and copy has the same.
         origin: What it was cloned from. Unlike `sources`, this remains after flattening.
         flattening: The data that it shares with `sources` is being copied into it.
         original_path: Its path before it was deleted. It is empty outside the trash.
@@ -289,14 +291,15 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         group: The name of the group of snapshots of several volumes with which it was taken, or "".
         flushed: No write from before the snapshot can have remained in a node's cache.
-        hidden: It exists only for the volumes that share its data.
-        readable: It is in the list of snapshots that is sent to the copysets. Otherwise the copysets keep only what its
-            clones need.
+        hidden: Users do not see it. It exists only for the volumes that share its data.
+        readable: The copysets keep all of its data. This is always so if it is not hidden. A hidden snapshot stays
+            readable until all clones of it are complete. After that, the copysets keep only what those need.
         first_serial: The volume's `first_serial` when the snapshot was taken. From this and `end_serial`, a restore of
             the metadata tells which of the segments in the copysets belong to the snapshot.
         end_serial: A serial number above those of its segments, and below those of all later ones.
-        group_cuts: The ID of each volume of its group, with the `sent_cut_version` that the group gave it. A restore
-            of the metadata hides the group's snapshots if one of the volumes has not reached that version.
+        group_cuts: (volume ID, `cut_version`) for each volume of its group, as of this snapshot. A volume whose
+            `sent_cut_version` is lower has not recorded its snapshot. If a restore of the metadata finds such a volume,
+            the group is incomplete, and its snapshots are hidden.
     """
 
     volume: int
@@ -544,8 +547,9 @@ class MountRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Attributes:
         node: It is empty if a restore has recreated the record, and the mount has not contacted the MDS since.
-        unverified: A restore has recreated the record, and `node` has claimed it by its ID, which is not secret. The
-            file system has not been published to that node since, so the mount does not get the data key.
+        unverified: The mount does not get the data key, because its node may be an impostor. After a restore, any node
+            can claim a mount by its ID, which is not secret. The flag is set until `node` is listed in
+            `FilesystemRecord.nodes`, the nodes that may mount the file system.
     """
 
     id: int
@@ -575,10 +579,13 @@ class CounterRecord(EtcdRecord, frozen=True, kw_only=True):
 class ClusterRecord(EtcdRecord, frozen=True, kw_only=True):
     """The identity of the cluster and the version history of its metadata. See `topology.metadata_version`.
 
+    The version (*stamp*) is a counter that grows as the metadata changes. Chunkservers remember the last one that they
+    saw. If one reports a version that is not in this history, etcd has lost changes, and the MDS refuses to serve.
+
     Attributes:
-        terms: The most recent MDS leadership terms, each as its random ID and its first metadata version (stamp).
-        settled: A chunkserver that reports a metadata version up to this one is accepted, even if that version is not
-            part of the history in `terms`.
+        terms: The history: the most recent MDS leadership terms, each as its random ID and its first version.
+        settled: The loss of versions up to this one has been accepted, for example by a restore. A chunkserver that
+            reports such a version no longer stops the MDS.
         restored_ms: When the last restore finished, in milliseconds since 1970.
     """
 

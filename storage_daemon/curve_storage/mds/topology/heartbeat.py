@@ -94,20 +94,25 @@ class HeartbeatResult:
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
     """Return whether the membership that a copyset's leader reports should replace the one stored in etcd.
 
-    A higher epoch normally wins. There are two exceptions, because a leader reports a membership as soon as it is in
-    its log, before it is committed.
+    A higher epoch normally wins. But a leader reports a membership as soon as it is in its log, before it is committed.
+    Replacing member 3 with member 4 gives these reports, if the record has epoch 7:
 
-    A change appends up to three memberships: one with the new members as learners, a joint one with the old and the new
-    voters, and the final one. Only the final one has the next epoch. Removing the learners that an interrupted change
-    has left also increases the epoch.
+        Membership                     Epoch  Change   Stored
+        1, 2, 3 and the learner 4      7      RUNNING  no
+        joint: 1, 2, 3 and 1, 2, 4     7      RUNNING  no
+        1, 2, 4, not yet committed     8      RUNNING  no (the first rule below)
+        1, 2, 4, committed             8      DONE     yes
+
+    A change that only removes leftover learners increases the epoch too.
     """
-    # The final membership is in the log, but may not be committed. A departing member may still be needed for an
-    # election, so it stays in the record, which keeps it from being retired.
+    # The third row. Member 3 may still be needed for an election, so it stays in the record, which keeps it from being
+    # retired. With learners, the report is from the next change, so epoch 8 is committed.
     if report.change is ChangeState.RUNNING and report.epoch == record.epoch + 1 and not report.learners:
         return False
-    # The record shows a removal of learners, but that log entry was lost: the leader reports the previous epoch, with
-    # the same voters and with learners. The record must go back to it. A change of the voters needs no such rule,
-    # because any later leader completes a joint membership.
+    # The first rule misses a new leader that has inherited an uncommitted removal of learners, because it does not
+    # report RUNNING. That removal is stored, and can still be lost in another election. The next leader then reports
+    # the previous epoch, the same voters and the learners, and the record must go back. A change of the voters needs no
+    # such rule, because any later leader completes a joint membership.
     undone = bool(report.learners) and report.epoch + 1 == record.epoch and set(report.voters) == set(record.members)
     return report.epoch > record.epoch or undone
 
@@ -151,8 +156,8 @@ class HeartbeatHandler:
             self._version_guard.check_unknown_disk(address, mark)
         record = self._topology.authenticate(chunkserver, secret)
         check_chunkserver(self._context, beat.level, record.address)
-        # The final report after a disk failure has an empty mark, whose term is 0, instead of the one on the disk. It
-        # cannot confirm that the metadata is up to date.
+        # A chunkserver whose disk has failed sends an empty mark in its final report, so it is no witness. A real mark
+        # names the leadership term of the MDS that issued it, which is never 0.
         is_failure_report = beat.disk is DiskState.ERROR and not mark.term
         self._version_guard.check_mark(chunkserver, mark, witness=not is_failure_report)
         context = self._context
@@ -174,10 +179,11 @@ class HeartbeatHandler:
             kept_ms=beat.kept_ms,
         )
         await self._topology.record_disk_failure(chunkserver, beat)
-        # `may_return` marks a disk that was retired only because its local pool was abandoned while it was down. Once
-        # it has deleted the replicas of that pool, it has shown that it works. It need not be empty: after a restore of
-        # the metadata, it may already have the replicas of a later pool.
+        # A local pool can be abandoned while its disk is down. The disk is then retired, but with `may_return`. It is
+        # readmitted once it has deleted that pool's replicas, which shows that it works. Replicas of other pools are no
+        # obstacle: after a restore of the metadata, the disk may already belong to a later pool.
         if record.may_return and full and beat.disk is not DiskState.ERROR:
+            # `deleting` is set when a deletion begins, and stays set when the record moves to `deleted_pools`.
             pools = (*context.tables.pools.values(), *context.tables.deleted_pools.values())
             if {pool.id for pool in pools if pool.deleting}.isdisjoint(key[0] for key, _ in replicas):
                 record = await self._topology.readmit(chunkserver)

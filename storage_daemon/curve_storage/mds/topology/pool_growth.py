@@ -1,15 +1,19 @@
 """Add copysets to pools as chunkservers or metaservers are added.
 
-The new copysets are spread over all disks, not only the new ones. The new disks would otherwise share copysets only
-with each other, and the old ones would have no copysets left once their data has been balanced.
+The new copysets are spread over all disks, not only the new ones. Otherwise the new disks would share copysets only
+with each other. The old disks would also lose their copysets: those contain all the data, so balancing the data moves
+them to the new disks.
 
 Each transaction stores some copysets together with the pool's new count. A pool is complete after any of them, and what
 is missing follows from the records alone, so another MDS simply continues.
 
+A *disk* is one chunkserver or metaserver. The code also calls it a `node`, and a "server" in `per_server` and
+`servers`. Only the attribute `node.server` means the machine.
+
 A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold. A *place*
 identifies a pool by its kind and name. A pool *grows* unless it was created with a fixed number of copysets, and is
 *open* if new data may be placed in it. A disk is *warmed up* once it has listed its replicas and has been online for a
-while. The `server` of a disk is its machine.
+while.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ COPYSETS_PER_METASERVER = 6
 COPYSETS_PER_LOCAL_DISK = 4
 """The default number of copysets per disk of a local pool. It is low because there is no rebuild to spread."""
 _MAX_LOAD_FACTOR = 8
-"""A pool stops growing when its largest share has this many times the average number of copysets that is configured."""
+"""Growth gives no disk more than this many times the configured average load, such as 800 copysets for 100."""
 _MAX_ADDED = 1024
 """The maximum number of copysets that are added to a pool in one run, which delays the next run of the schedulers."""
 _RANDOM_IDS = (1 << 20, 1 << 31)
@@ -48,7 +52,7 @@ _RANDOM_IDS = (1 << 20, 1 << 31)
 
 
 def copysets_per_server(config: MdsConfig, place: Place) -> int:
-    """Return the average number of copysets that a pool should have on each of its servers."""
+    """Return the average number of copysets that a pool should have on each of its disks."""
     kind, name = place
     if is_local_pool(name):
         return COPYSETS_PER_LOCAL_DISK
@@ -115,7 +119,8 @@ class PoolGrowth:
         usable = [node for node in serving if node.writable and load[node.id] < max_load]
         if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
             return 0
-        # A new, empty local disk may really be the bare mount point of another one, and must not get data yet.
+        # If a local disk fails to mount, its empty mount point registers as a new disk. Data that is placed there
+        # disappears when the real disk is mounted again, so growth waits until that is ruled out.
         if any(may_be_mount_point(tables, context.monitor, node.id, now) for node in serving):
             return 0
         # Replicas would share one machine permanently if they were placed there while another is restarting.

@@ -133,12 +133,16 @@ class TopologyRegistry:
         check_chunkserver(self._context, registration.level, registration.address)
         async with self._context.topology_lock:
             known = self._context.tables.by_uuid.get(registration.uuid)
-            # An unknown disk without a secret is new. One with a secret has registered before, with another cluster or
-            # with metadata that has been lost. It keeps its ID if that loss is accepted, and is refused otherwise.
+            # A disk gets its secret when it first registers. The cases for a disk without a record are:
+            #
+            #   Secret  The disk is                                Result
+            #   no      new                                        registered with a new ID
+            #   yes     ours, and its record's loss is accepted    registered with its old ID
+            #   yes     ours, and that loss is not accepted        refused; the metadata is outdated
+            #   yes     another cluster's                          refused
             if known is None:
                 if registration.secret:
-                    # If the disk is of this cluster, it shows that the metadata is outdated, and this raises unless
-                    # that loss is already accounted for. A disk of another cluster is noted for `lost_clusters` below.
+                    # This stops the MDS from serving in the third case, and remembers the other cluster in the fourth.
                     self._version_guard.check_unknown_disk(registration.address, registration.mark)
                 if registration.secret and not self._is_missing_from_metadata(registration):
                     raise Unauthenticated(
@@ -147,12 +151,14 @@ class TopologyRegistry:
                         todo="The disk belongs to another cluster; use it there. If this cluster has lost its "
                         "etcd data instead, do not erase the disk, and restore a metadata backup",
                     )
-                # etcd is empty although old disks are calling. A new disk would make it look like a new cluster.
+                # If etcd has no chunkservers while disks of "another" cluster are calling, it has probably lost that
+                # cluster's metadata. Registering a new disk would make it look like a new cluster.
                 if lost := self._version_guard.lost_clusters():
                     raise Unavailable(f"etcd has lost the metadata of cluster {lost[0]}", todo="See `curve status`")
                 record = await self._register_new(registration)
-                # A new leader serves only after enough disks have presented marks that match its metadata. A new disk
-                # has seen no earlier metadata, so it must not count. One that returns after a restore does.
+                # A new leader serves only after enough disks have confirmed its metadata with their marks. A new disk
+                # has seen no metadata, so `note_new_disk` excludes it from that count. A disk whose mark predates a
+                # restore is not new, and does count.
                 if not self._version_guard.is_superseded_by_restore(registration.mark):
                     self._version_guard.note_new_disk(record.id)
             else:
@@ -215,7 +221,8 @@ class TopologyRegistry:
         """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
         tables = self._context.tables
         floor = max(tables.chunkservers, default=0) + _SKIPPED_IDS if self._context.config.serve_older_metadata else 0
-        # The marks reported during a restore list chunkservers that are in no record and may still be down.
+        # Besides its version, a mark lists the IDs of the chunkservers that existed then. During a restore, some of
+        # those may have no record and still be down, so their IDs must not be reused.
         taken, _ = self._version_guard.latest_topology()
         while True:
             number = await self._context.state.reserve("chunkserver", batch=1, floor=floor)

@@ -42,12 +42,14 @@ def shares(disks: Mapping[int, Disk], replicas: int, zones: int) -> dict[int, fl
 def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tuple[float, ...]]:
     """Return the usable bytes, and the bytes on each disk when they are all in use.
 
-    The first estimate is the total capacity divided by `replicas`. That is too high if some disk, machine or zone would
-    have to hold more copies than it may. Such a one is counted as its permitted number of *copies* instead of by its
-    size, and the remaining copies must fit into the sizes of the others (`_solve`).
+    The estimate `usable` starts at the total capacity divided by `replicas`, and is lowered until it fits. For example,
+    with three replicas on disks of 10, 10 and 40 TB:
 
-    For example, three disks of 10, 10 and 40 TB with three replicas give a first estimate of 20 TB. The large disk can
-    hold only one copy, so the other two copies must fit into 20 TB, and the result is 10 TB.
+    1. The first estimate is 60 / 3 = 20 TB.
+    2. A disk may hold only one copy of the data. The large disk has room for more, so `_limit` counts it as "one copy",
+    `_Amount(fixed=0, copies=1)`. The small ones count by their size, as `_Amount(fixed=10 TB, copies=0)`.
+    3. `_add` sums the amounts by machine and then by zone, and each sum is limited in the same way.
+    4. The total is 20 TB plus one copy, and must hold three copies. `_solve` finds the new estimate: 20 / 2 = 10 TB.
     """
     zone_sizes = Counter[str]()
     for disk in disks:
@@ -70,7 +72,8 @@ def _fill(disks: tuple[Disk, ...], replicas: int, zones: int) -> tuple[float, tu
         in_zone: dict[object, _Amount] = {}
         for machine in dict.fromkeys(machines):
             _add(in_zone, machine[0], _limit(on_machine[machine], per_machine, usable))
-        # The zones must hold `replicas` copies in all, and `zones` copies if each is counted for at most one.
+        # First, there must be room for all `replicas` copies. Second, each byte must be in `zones` different zones, to
+        # which a second copy in the same zone contributes nothing. That test counts at most one copy per zone.
         fits = min(
             _solve([_limit(amount, per_zone, usable) for amount in in_zone.values()], replicas, usable),
             _solve([_limit(amount, 1, usable) for amount in in_zone.values()], zones, usable),
@@ -151,12 +154,13 @@ def check_provisioning(
 def counted_disks(present: list[Disk], lost: list[Disk], replicas: int, zones: int) -> list[Disk]:
     """Return the disks that count towards a pool's capacity.
 
-    Offline disks still count while a majority of the required zones is serving and no other zone can replace theirs.
-    Otherwise a three-node cluster with one node down would have no capacity at all. The same applies to a pool that
-    has fewer disks left than replicas.
+    Offline (`lost`) disks normally do not count. But a three-node cluster with one node down would then have no
+    capacity at all. They therefore count if the pool cannot be placed without them, while a majority is still serving.
     """
     serving = {disk.zone for disk in present}
+    # Too few zones, such as 2 of 3, so there is no spare one. The disks of the missing zones count as present.
     if zones // 2 < len(serving) < zones:
         present = present + [disk for disk in lost if disk.zone not in serving]
         lost = [disk for disk in lost if disk.zone in serving]
+    # If there are still too few disks, such as 2 for 3 replicas, all remaining offline disks count too.
     return present + lost if replicas // 2 < len(present) < replicas else present

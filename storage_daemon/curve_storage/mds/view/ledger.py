@@ -11,20 +11,28 @@ that no other request can claim the same space or recover them.
 `entry.sources` are the (volume, snapshot number) pairs whose data a volume reads, as a clone or after a rollback. A
 *hidden* snapshot exists only for such readers. A *tenant* is the namespace of a volume's PVC, or else its owner.
 
-What a volume is *charged* depends on its state:
+The copysets measure each volume (`VolumeUsage`):
 
-- A volume that is not deleted is charged its full size, because it may write all of it, and what it *holds*: the bytes
-  that it stores only for its snapshots.
-- A volume in the trash is charged what it stores. The part that purging would free is *reclaimable*.
-- A purged volume is charged only what snapshots and clones still need.
+    stored     all that it has on the disks
+    allocated  what its present contents would take without snapshots
+    held       stored - allocated: what it stores only for its snapshots
+    unshared   the part of `stored` that no snapshot or clone includes
+    shared     what it reads from other volumes
 
-The clone that reads the most from a deleted volume takes that volume's place. Those bytes are *inherited*: they count
-within the clone's size, and are not charged to the deleted volume as well. For example, a deleted volume stores 10 GiB
-for its snapshots, and its clones read 6 GiB and 4 GiB of that. It is then charged 4 GiB.
+What it is *charged* depends on its state and on who needs its snapshots. *Reclaimable* is what purging would free.
 
-The measurements are `VolumeUsage` objects. `stored` is all that a volume has on the disks, `unshared` is the part that
-no snapshot or clone includes, and `shared` is what it reads from other volumes. `allocated` is what its present
-contents would take without snapshots, and `held` is the rest of `stored`.
+    State         Snapshots needed by   Charged          Reclaimable
+    not deleted   something in use      size + held      0
+    not deleted   only the trash        size + held      held
+    in the trash  something in use      kept + unshared  unshared
+    in the trash  the trash or nothing  stored           stored
+    purged        something in use      kept             0
+    purged        only the trash        stored           stored
+    purged        nothing               0                0
+
+*Kept* is stored - unshared - inherited. The *inherited* bytes are those that the deleted volume's largest reader reads.
+They count within that clone's size, and are not charged twice. For example, a deleted volume stores 10 GiB for its
+snapshots, and its clones read 6 GiB and 4 GiB of that. Then 6 GiB are inherited, and 4 GiB are kept.
 """
 
 from __future__ import annotations
@@ -57,13 +65,13 @@ class Account(NamedTuple):
     Attributes:
         need: Why the volume's data is kept.
         snapshot_need: Why the data of its snapshots is kept.
-        held: What it stores only for its snapshots.
+        held: The measured `VolumeUsage.held`.
         reclaimable: By how much `charged` falls when the volumes that `SpaceLedger.purged_with` returns are purged.
         deleted_ms: When the volume or the last of the deleted clones that need its data was deleted.
         sources: The volumes whose snapshots it depends on.
         shared: What a volume that is not deleted reads from other volumes, by their IDs.
         limit: How much the snapshots of a volume that is not deleted may hold.
-        kept: What a deleted volume has been measured to store for snapshots and clones that are in use.
+        kept: What a deleted volume stores for snapshots and clones in use, less the inherited bytes. 0 for an estimate.
         excess: By how much a volume that is not deleted and its snapshots store more than its size, not counting what
             only the trash needs. It is negative if they store less.
         is_estimate: It is deleted and charged for all its segments, because its measurement is outstanding.
@@ -184,19 +192,22 @@ class SpaceLedger:
 
         The MDS chooses from these the volumes that get no more space when an overcommitted pool is nearly full.
 
-        A deleted volume is added to the clone that reads the most from it, if both have the same tenant, because that
-        clone's writes increase the deleted volume's charge.
+        A clone's writes can also increase the charge of its deleted source. For example, a clone of 10 GiB has
+        inherited all 10 GiB of its source, and then overwrites 3 GiB. It now stores 3 GiB and inherits 7 GiB, and the
+        source keeps 3 GiB. Together they store 13 GiB, so the clone's excess is 3 GiB. A source is added in this way
+        only to its largest reader, and only if both have the same tenant.
         """
         self.refresh()
         accounts = self._accounts
         found = dict(self._excess)
         for volume, readers in self._readers.items():
+            # Without `kept`, the source is not deleted, not measured yet, or costs nothing beyond the clone's size.
             if (source := accounts.get(volume)) is not None and source.kept:
                 inherited, clone = max((size, each) for each, size in readers.items())
                 if accounts[clone].tenant == source.tenant and not self._awaits_measurement(
                     self._tables.entries[clone]
                 ):
-                    # `inherited` and `kept` together are all that the deleted volume stores for others.
+                    # The clone's own excess counts only what it stores itself: 3 - 10 = -7 GiB in the example.
                     found[clone] = found.get(clone, accounts[clone].excess) + inherited + source.kept
         return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].pool == pool}
 
@@ -219,7 +230,10 @@ class SpaceLedger:
         return {self._accounts[each].tenant for each in volumes}
 
     def held_by_deleted_sources(self, volume: int) -> int:
-        """Return the bytes charged to a clone's deleted ancestors that are kept only for their clones."""
+        """Return the sum of `kept` over a clone's deleted ancestors that exist only for their clones.
+
+        An ancestor with a snapshot that users see is not among them. `count_snapshots` leaves out hidden snapshots.
+        """
         self.refresh()
         found: set[int] = set()
         waiting = [volume]

@@ -3,10 +3,15 @@
 Each tenant is guaranteed a *share* of the trash, which the requests of other tenants cannot purge. The amounts come
 from the `ledger`.
 
-A *tenant* is the namespace of a volume's PVC, or else its owner. A volume's *reclaimable* bytes are freed only if the
-deleted clones that need its data are purged with it. These form its *group*, and may belong to other tenants.
-The group includes the volume itself only if that is still in the trash. A volume that was purged earlier keeps the data
-that its clones need, and so can have reclaimable bytes too.
+A *tenant* is the namespace of a volume's PVC, or else its owner.
+
+A volume's *reclaimable* bytes are those that only the trash needs. Its *group* is the deleted volumes that must all be
+purged to free them, and these may belong to different tenants. For example, B is a clone of A, and is in the trash:
+
+    A is            Reclaimable bytes of A                   Freed by purging
+    in the trash    all that it stores                       A and B
+    already purged  what it still stores because B reads it  B
+    not deleted     its deleted snapshot, which B reads      B
 """
 
 from __future__ import annotations
@@ -53,13 +58,15 @@ def choose_to_purge(
     for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):
         account = accounts[volume]
         others = sorted(losers[volume] - {tenant})
-        # The tenant that needs the space gets no protection. One other with room in its share suffices.
+        # The tenant that needs the space gets no protection. The data is protected if it fits into the share of any
+        # other tenant that would lose it. It is stored only once, so it counts against only one share.
         if with_room := [each for each in others if protected[each] + account.reclaimable <= share]:
             protected[with_room[0]] += account.reclaimable
         else:
             candidates.append((bool(others), account.deleted_ms, volume))
+    # `chosen` are the volumes to purge. `counted` are those whose bytes are in `freed`, so that overlapping groups
+    # count them once. The two differ by volumes such as an A that is not deleted: it frees bytes, but is not purged.
     chosen: set[int] = set()
-    # Volumes can be in several groups, but free their space only once.
     counted: set[int] = set()
     freed = 0
     for _, _, volume in sorted(candidates):

@@ -7,16 +7,18 @@ Attaching a volume to another holder is safe because these steps happen in order
 3. `fenced_epoch` is committed to etcd.
 4. Only then does a client receive the new epoch.
 
-If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first. A release
-fences nobody, so that it works while chunkservers are down. That is safe, because no other writer exists yet.
+If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first.
+
+A release fences nobody, so that it works while chunkservers are down. The former holder can thus still write, which is
+harmless until the volume is attached again. That attach fences it.
 
 Two machines can have the same node name, for example a cloned VM, or a replaced node that is still running. A machine
 therefore sends its own ID when it opens a volume for writing. If the ID differs from that of the previous writer, the
 volume gets a new epoch and is fenced in the same way. The new machine may keep presenting the epoch of its attachment.
 
 The *holder* is the node or component to which a volume is attached. The *epoch* is a number in every access token, and
-a copyset rejects tokens with an older one than it has committed. Within an epoch, the *generation* increases each time
-the volume is opened for writing, so 0 means that the epoch has had no writer. A *host* is the ID of a machine.
+a copyset rejects tokens with an older one than it has committed. The *generation* is 0 while an epoch is unused. Each
+open for writing increases it, and releasing a writable attachment makes it at least 1. A *host* is the ID of a machine.
 `EntryRecord.hosts` lists those that have written during this attachment, with the current writer last.
 
 A *shared* volume is attached to several nodes, which `EntryRecord.shared` lists. All may read it, but only its *owner*
@@ -183,8 +185,8 @@ class Attachments:
             entry = msgspec.structs.replace(
                 entry, holder=holder, attached_by=by, read_only_attach=read_only, hosts=(), attach_epoch=0
             )
-            # Start a new epoch if anyone can write with the present one: a holder from which the volume is taken, or an
-            # earlier writer or holder, which has left a generation other than 0 (see `release`).
+            # Start a new epoch if anyone may still write with the present one. That is so if the volume is taken from a
+            # holder, or if the epoch has been used.
             if previous is not None or entry.generation:
                 entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
             await self._sessions.commit_epoch(entry)
@@ -233,7 +235,8 @@ class Attachments:
     async def commit_sharing(self, entry: EntryRecord, event: str, node: str) -> None:
         """Store a shared volume's new owner or attachments with its new epoch, and end the sessions of older epochs.
 
-        Nothing happens if `entry` is the current record. The caller must hold the volume's lock.
+        The functions of `sharing` return the stored record itself if they change nothing, and nothing happens then. The
+        caller must hold the volume's lock.
         """
         if entry is not self._context.tables.entries[entry.id]:
             await self._sessions.commit_epoch(entry)
@@ -251,9 +254,8 @@ class Attachments:
             if holder is None:
                 standby.check_not_held(entry.holder, "release", self._context.tables.path(entry))
             self._context.on_event("volume_released", {"volume": entry.id, **_log_fields(entry.holder)})
-            # Nothing is fenced until the next attachment, so the holder may still open the volume for writing with its
-            # epoch. A generation other than 0 marks the epoch as used, so that the next attachment starts a new one. A
-            # read-only holder needs no mark.
+            # A holder with write access knows the epoch, and could open the volume with it later, even if it has not
+            # done so yet. Mark the epoch as used (generation 0 becomes 1), so that the next attach starts a new one.
             generation = entry.generation or int(not entry.read_only_attach)
             return await self._store(entry, holder=None, attached_by="", read_only_attach=False, generation=generation)
 
@@ -323,8 +325,9 @@ class Attachments:
             opener: See `Sessions.open`.
             attempt: See `Sessions.open`.
             host: The ID of the client's machine, or "" if the client did not send one.
-            node: See `check_node`.
-            shared_node: The node on which the client of a shared volume runs.
+            node: The node in the caller's certificate, which is checked for access. It is "" for an administrator.
+            shared_node: The node whose attachment of a shared volume is used. It equals `node` if that is set. An
+                administrator's certificate names no node, so such a client states it in the request.
             with_key: Whether to return the data key. If its master key is missing, nothing changes.
         """
         entry = self._namespace.find_volume(path, entry_id)
@@ -351,7 +354,8 @@ class Attachments:
                     todo="Attach it as a shared volume, or detach it from all nodes first",
                 )
             data_key = self._context.data_key_of(entry) if with_key else b""
-            # Record that the node uses its shared attachment. If the node is lost, only a used one has to be fenced.
+            # Record the node's first use of its shared attachment; later calls return `entry` itself. If the node is
+            # lost, only a used attachment has to be fenced.
             if (opened := sharing.with_opened(entry, shared_node)) is not entry:
                 entry = await self._store(opened)
             # A machine other than the current writer, or the first one of this attachment, wants to write.
@@ -366,13 +370,18 @@ class Attachments:
     def _effective_epoch(self, entry: EntryRecord, epoch: int, host: str) -> int:
         """Return the fencing epoch to validate for a client that opens a volume with `epoch`.
 
-        This is normally `epoch` itself. It is the volume's current epoch if the client sent none, or if the epoch of
-        its attachment ended only because of a machine change or a restore of the metadata. `attach_epoch` is then the
-        epoch at which the attachment began, and otherwise 0.
+        A client presents the epoch that it got with its attachment. Two events start a new epoch without ending the
+        attachment: a change of the writing machine, and a restore of the metadata from a backup. Both save the
+        attachment's first epoch in `attach_epoch`, so that the client's epoch can still pass for the current one.
 
         For example, a volume is attached at epoch 5, and machine A writes to it. Machine B has the same node name and
-        opens it, which starts epoch 6 and sets `attach_epoch` to 5. B may go on presenting 5. A is refused if it does,
-        because it is now one of the earlier `hosts`.
+        opens it. Now the epoch is 6, `attach_epoch` is 5, and `hosts` is (A, B):
+
+            Machine    Presents  Result
+            B          5 or 0    6
+            A          5 or 0    Fenced, because B has replaced it
+            not named  5         5, which the caller rejects: the client could be A
+            B          4         4, which the caller rejects: it is from an earlier attachment
 
         Raises:
             Fenced: Another machine with the same node name has taken the volume over from this one.
@@ -386,7 +395,7 @@ class Attachments:
                 "`curve volume release` and attach it",
             )
         is_earlier_in_attachment = 0 < entry.attach_epoch <= epoch < entry.epoch
-        # A client that names no machine could be one that has been replaced, unless no machine is recorded at all.
+        # The client must name its machine, to show that it was not replaced. Without recorded hosts, nobody was.
         may_continue = is_earlier_in_attachment and bool(host or not entry.hosts)
         return entry.epoch if may_continue or not epoch else epoch
 

@@ -4,16 +4,16 @@ A volume's *facts* are its entry, its path, its snapshots and its writer's sessi
 because the copysets know their own chunks. The facts go to two copysets, the volume's *homes*, and to a further one
 if neither answers. A restore asks all copysets and takes the highest version.
 
-The facts are recorded after the change in etcd, but before anything relies on it: before a cut or a clone reaches a
-copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which the
-MDS could have crashed, and a restore continues from there.
+The facts are recorded after the change in etcd, but before anything relies on it: before a snapshot or a clone reaches
+a copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which
+the MDS could have crashed, and a restore continues from there.
 
-The data of an encrypted volume is useless without its key, so that must outlast the homes. Every copyset gets the key
-record before its first chunk of the volume, and again in a rotation; see `mds.key_rotation`.
+The data of an encrypted volume is useless without its key, so that must outlast the homes. Every copyset gets the *key
+record*, the data key wrapped with a master key, before its first chunk of the volume. It gets it again in a rotation;
+see `mds.key_rotation`.
 
-A *cut* is the message that tells the copysets a volume's list of snapshots. A *key record* is its data key, wrapped
-with a master key. A restore has *skipped* copysets if it has continued without some that did not answer. Until an
-administrator resolves that, they may have newer facts than the MDS knows.
+A restore has *skipped* copysets if it has continued without some that did not answer. Until an administrator resolves
+that, they may have newer facts than the MDS knows.
 """
 
 from __future__ import annotations
@@ -175,12 +175,13 @@ class FactRecorder:
         """
         tables = self._tables
         changed = self._tables.changed_facts
-        # `changed` is the set of entries to examine, to which the tables add with every change. All volumes are added
-        # if a directory has changed, because it is part of many paths, and if a pool has been deleted, because that
-        # takes homes with it. Homes without an entry belong to volumes whose removal is unfinished.
+        # `changed` is the set of entries to examine, to which the tables add with every change. All volumes are
+        # examined in three cases: in a leader's first run, after a change of a directory (it is part of many paths),
+        # and after the deletion of a pool (it takes homes with it).
         directories = [each for each in changed if each in tables.entries and tables.entries[each].directory]
         if directories or self._deleted_pools != len(tables.deleted_pools):
             self._deleted_pools = len(tables.deleted_pools)
+            # This is for the first run: a home without an entry is a removal that an earlier leader left unfinished.
             self._removed |= tables.homes.keys() - tables.entries.keys()
             changed.update(tables.entries)
             changed.difference_update(each.id for each in tables.entries.values() if each.directory)
@@ -267,8 +268,9 @@ class FactRecorder:
         """Return the copysets to send to: the homes that are available, or new ones that share the fewest disks."""
         tables = self._tables
         chosen = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
-        # A skipped home may have the newest facts. New ones would supersede them, and the snapshots in them. Facts are
-        # therefore sent only if the volume has its full number of homes, and all of them are available.
+        # A skipped home may have newer facts than the MDS, with snapshots that the MDS does not know. Facts that are
+        # sent now would get a higher version and replace them. So send only if no home can have been skipped. A skipped
+        # one either has no copyset record, which makes `homes` too short, or is not available.
         if entry.id in tables.homes and restore_findings.has_skipped(tables):
             is_complete = len(homes) >= max(COPIES, len(tables.homes[entry.id].copysets))
             return chosen if is_complete and all(map(self._is_available, homes)) else []

@@ -453,7 +453,8 @@ class Namespace:
             entry = self._reload(entry)
             if entry.parent != TRASH_ID:
                 return entry
-            # This includes a volume whose space has been given to another request, although it is not DELETING yet.
+            # A request that needs space can purge the trash early. Its victims count as purged before they are
+            # DELETING.
             if self._space.ledger.is_purged(entry):
                 raise FailedPrecondition(
                     "the volume is being permanently removed and cannot be recovered",
@@ -463,8 +464,9 @@ class Namespace:
             self._check_target_free(parent, names[-1], target)
             account = self._space.ledger.account(entry.id)
             assert account is not None
-            # In the trash, the volume is charged only what it stores. It will now be charged its full size and what its
-            # snapshots hold. Of that, `inherited` is what it shares with deleted sources, which is charged already.
+            # The charge rises from `account.charged` to the full size plus what the snapshots hold. A clone also takes
+            # over the charge for what it shares with deleted sources. The pool needs no new space for those `inherited`
+            # bytes.
             growth = max(0, entry.size + account.held - account.charged)
             inherited = self._space.ledger.inheritance_on_recovery(entry)
             with self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id):

@@ -5,14 +5,14 @@ All nodes may read, but a shared volume has at most one writer like any other vo
 therefore stands for one owner and one set of attachments, and fencing it ends all access that was based on them.
 
 A node *acquires* the volume to become its owner. With *explicit* write ownership, it must be told to do so before it
-writes. With *automatic* ownership, a write does that. An attachment is identified by the epoch at which it began, and
-is *opened* once its node has opened the volume with it.
+writes. With *automatic* ownership, a write does that.
 
-A new epoch resets two fields of the volume to 0. `generation` counts the opens for writing within an epoch.
-`attach_epoch` is for unshared volumes: if it is not 0, it is the epoch at which their only attachment began, and a
-client may still open the volume with any epoch since then. A shared volume records that beginning for each node in
-`SharedAttachment.epoch`, which other nodes' changes do not affect, and accepts no old epoch in an open. The reset
-ensures that no value remains from a time when the volume was not shared.
+An attachment is identified by the epoch at which it began (`SharedAttachment.epoch`). To open the volume, a node looks
+it up, checks that this attachment still exists, and presents the volume's current epoch. From its first open on, the
+attachment is *opened*.
+
+Every new epoch resets `generation`, which counts the opens for writing within an epoch. It also clears `attach_epoch`,
+with which an unshared volume accepts older epochs.
 
 The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
 `where` is the volume's path.
