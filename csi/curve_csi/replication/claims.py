@@ -11,21 +11,26 @@ with an annotation. Each PVC has one of these states: Bound (it has the replicat
 it), Releasing (it was deleted, but it or its PersistentVolume still exists), Missing (it waits, but there is no data),
 Conflict (it has other data, or cannot use the replicated data) and Unsupported (it cannot be replicated).
 
-In the functions below, `entry` is the status that is being built for a PVC, `before` is the site's status from the
-previous round, and `last` is the PVC's entry in it.
+The status is rebuilt in every *round*. In the functions below, `entry` is the status that is being built for a PVC,
+`before` is the site's status from the previous round, and `last` is the PVC's entry in it. `is_primary` is the role
+now. At a primary, `before.role` tells how it came to be one:
+
+    ""         The resource is *new*, as in a rebuilt Kubernetes cluster. Nothing is known about earlier rounds.
+    "Standby"  This is the first round after a promotion.
+    "Primary"  The site was the primary already.
 
 An entry describes the PVC's replicated data in one of two fields: `volume` for a block volume, or `shared` for the
 directory whose backups hold the files. With neither, the replication has no data for the PVC. `bound_to` is the
 PersistentVolume to which the PVC is actually bound, and the state is Reserved unless another is set. The *source* of a
 PVC is the volume or directory that the primary replicates.
 
-A shared PVC refers to up to three backups. `shared.final` is the one that a demotion has made of its directory, and
-`shared.origin` the one from which that directory was restored. `backup` is the one from which this site would restore
-the PVC now. `shared.cluster` is the cluster that has the directory, and so the one that served the PVC last.
+A shared PVC was last served by the cluster `shared.cluster`, which has its directory. It refers to up to three backups:
 
-`is_primary` is the role now, and `before.role` the role in the previous round. The latter is empty if the resource is
-new, and is still "Standby" in the first round after a promotion. A primary is *superseded* if the other site has been
-promoted as well, and more recently.
+    shared.origin  The backup from which that directory was restored.
+    shared.final   The backup that a demotion has made of that directory.
+    backup         The backup from which this site would restore the PVC now.
+
+A primary is *superseded* if the other site has been promoted as well, and more recently.
 
 `assess_claims` computes the entries for the status. `choose_source` later reads them for CreateVolume. Kubernetes could
 also bind a waiting PVC to an existing PersistentVolume without asking the driver, which the *admission policy* of the
@@ -259,8 +264,9 @@ def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str
     described = []
     for each in claims:
         if each.shared:
-            # If this site has served the PVC, only a backup of the present demotion has all its files. Otherwise nobody
-            # can have changed them here, so the backup that this site would have restored is still the final one.
+            # The final backup must have all files. If this site has served the PVC, only the backup of the present
+            # demotion does. Otherwise no file has changed here, so an earlier backup is still final: the one that this
+            # site would restore or, if it has found none, the one that the other site has named.
             was_served = each.state == "Bound" or _is_own(each, cluster)
             final = final_backups.get(each.name, "") if was_served else each.backup or each.shared.final
             source = each.shared.model_copy(update={"final": final})
@@ -336,10 +342,12 @@ def assess_claims(
         entry = entry.model_copy(update={"bound_to": bound_volume(observed.claims.get(name))})
         last = earlier.get(name)
         if not entry.bound_to:
-            # A PVC that is deleted at the serving primary gets no entry, so that its volume is not offered to a new PVC
-            # of that name. With the reclaim policy Retain the volume still exists, and the service keeps listing it if
-            # the replication has no other. `last` is Bound in the first round after the deletion, and None in all later
-            # ones, because the entry has been dropped. A volume that still waits for its PVC is Reserved instead.
+            # A PVC that is deleted at the serving primary gets no entry, so that a new PVC of that name does not get
+            # its volume. That volume can still be among the replicas: the policy Retain keeps it, and the service lists
+            # it for as long as the replication has no other. `last` tells a deletion from a wait:
+            #     Bound     The PVC has just been deleted.
+            #     None      It was deleted earlier, and its entry has been dropped.
+            #     Reserved  The volume still waits for its PVC, and keeps its entry.
             is_deleted = is_primary and before.is_serving and (last is None or last.state == "Bound")
             if is_deleted and replica and replica.had_claim:
                 continue
@@ -359,11 +367,15 @@ def assess_claims(
 
 
 def _has_wrong_volume(entry: ClaimStatus, observed: Observed, before: SiteStatus, last: ClaimStatus | None) -> bool:
-    """Return whether a bound PVC at the primary has missed its data, so that its volume must not become the source."""
+    """Return whether a bound PVC at the primary has missed its data, so that its volume must not become the source.
+
+    Normally the primary replicates whatever volume a PVC has. That would lose data if the replication has other data
+    for the PVC (`entry.volume` or `entry.shared`), which the PVC should have received.
+    """
     if is_exempt(observed.claims[entry.name]):
         return False
-    # The previous round did not list the PVC. Normally it is new, and its volume becomes the source. But a new
-    # resource, as in a rebuilt Kubernetes cluster, has not seen anybody give up the data that the service has.
+    # The previous round did not list the PVC. Normally the PVC is new, and is accepted. But if the resource is new, the
+    # service may have data for the PVC that nobody has given up.
     if last is None:
         return not before.role and bool(entry.volume or entry.shared) and not _is_source(entry, observed)
     # A conflict lasts for as long as the PVC keeps that volume, even after a promotion that bypassed the resource.
@@ -397,8 +409,8 @@ def _assess_unbound(
     entry: ClaimStatus, observed: Observed, before: SiteStatus, last: ClaimStatus | None, *, is_primary: bool
 ) -> ClaimStatus | None:
     """Return the state of a PVC that is unbound or does not exist, or None if it is no part of the replication."""
-    # Only a PVC that is deleted while this site serves it takes its data out of the replication. A primary whose
-    # resource is new counts as serving here.
+    # Only a PVC that is deleted while this site serves it takes its data out of the replication. Unlike
+    # `before.is_serving`, this is also true for a primary whose resource is new.
     is_serving = is_primary and (before.is_serving or not before.role)
     claim = observed.claims.get(entry.name)
     replica = observed.replicas.get(entry.name)
@@ -422,8 +434,8 @@ def _assess_unbound(
         # PersistentVolume, and the PVC is about to be bound.
         if volume.status.phase in ("Released", "Failed") or (last and last.state == "Bound"):
             return None
-    # A shared PVC that this site was serving has been deleted here. `last` is tested as in `assess_claims`. A new
-    # resource has no previous entries, so there a missing one proves no deletion.
+    # Drop a shared PVC that was deleted while this site served it, either just now (Bound) or earlier (None). In a new
+    # resource `last` is always None, so there it proves no deletion.
     if _is_own(entry, observed.cluster) and is_serving and before.role and (last is None or last.state == "Bound"):
         return None
     # The annotation may have been copied from the primary, so it must not discard the data. See `choose_source`.

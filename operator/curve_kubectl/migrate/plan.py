@@ -101,7 +101,8 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
         return step
     destination = observed.volumes.get(migration.destination)
     is_cancelled = migration.destination == source.name
-    # A destination is recorded, and the PVC can still get it.
+    # `migration.destination` is the recorded name, which is empty until the copy stage ends. `destination` is that
+    # volume, if it exists. `has_destination` also requires that the PVC can still get it.
     has_destination = destination is not None and (is_cancelled or _is_usable(request, migration, destination))
     # If the source is no longer held, someone has given it back to the PVC, and a pod may have written to it since the
     # copy. That is expected after a cancellation. Once the PVC names the destination it is too late to stop, and
@@ -113,6 +114,7 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
     # finished first, because the PVC may already use that volume.
     if request.back_to == source.name and (is_stale or not has_destination):
         return _cancel(request, observed, source, migration, destination if has_destination else None)
+    # A destination was recorded, but has been lost since.
     if migration.destination and not has_destination:
         raise FailedPrecondition(
             f"cannot switch to pv/{migration.destination}, because it has been deleted or given to another PVC",
@@ -258,9 +260,11 @@ def _start(request: Request, observed: Observed, *, is_new_command: bool) -> Ste
     # Going back to another volume is one of the remedies for a diverged volume, so that is not refused.
     if request.back_to in ("", source.name):
         _check_old_volumes(request, observed)
-    # The PVC already has the requested volume, which is also how every migration ends. If only the volume has the
-    # class, a controller has created the PVC again with its old one. The command that did the migration reports that,
-    # and a new command migrates once more to correct it.
+    # Nothing is left to do if the PVC has the requested volume, or a volume of the requested class. Every migration
+    # ends here.
+    #
+    # The PVC itself can still name the old class, if a controller has created it again. The command that did the
+    # migration ends anyway, and reports this. A new command migrates once more to correct it.
     if request.back_to == source.name or (
         request.to_class
         and request.to_class == class_of(source)
@@ -407,10 +411,14 @@ def _reserve(
     **spec: Any,
 ) -> Step | None:
     """Return the step that lets the PVC `name` bind to a volume, or None if it can. The PVC need not exist."""
+    # `needed` is the UID to write into the `claimRef`. One that has `uid` already is correct too.
+    #     The PVC                           uid      needed
+    #     is missing                        None     None     The reservation is for the next PVC of this name.
+    #     names another volume              None     None     Likewise.
+    #     is Pending                        its UID  None     Kubernetes fills in the UID when it binds the PVC.
+    #     is bound, or has lost the volume  its UID  its UID  Kubernetes would not fill it in.
     is_candidate = claim is not None and claim.spec.volume_name in ("", volume.name)
     uid = claim.uid if claim and is_candidate else None
-    # `needed` is the UID to write. Kubernetes fills in that of a pending PVC by itself, but not that of a PVC that has
-    # lost its volume. A PVC that names another volume gets none, so the reservation is for its successor.
     needed = uid if claim and phase_of(claim) != "Pending" else None
     if is_reserved_for(volume, namespace, name) and (claim_ref_of(volume).uid or None) in (uid, needed):
         return None

@@ -60,8 +60,8 @@ _DOT, _DOT_DOT = 1, 2
 _END_OF_LISTING: Final = FIRST_POSITION
 """A position that no entry follows.
 
-The first entry that is created in a directory gets FIRST_POSITION, and later ones get lower positions. A listing
-proceeds upwards from the position `after`, so it ends with the oldest entry.
+Positions are assigned downwards, so FIRST_POSITION is the highest. If the files a, b and c are created in this order,
+they get FIRST_POSITION and the two positions below it. A listing proceeds upwards, and returns c, b and a.
 """
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
 """The bytes that an entry with a name of up to 16 bytes takes in a reply to READDIR."""
@@ -309,8 +309,8 @@ class FilesystemOperations(Operations):
         entry_size = _SHORT_ENTRY + (replies.ENTRY_SIZE if plus else 0)
         limit = max(1, min(size // entry_size, MAX_PAGE_ITEMS))
         answer = self._cache.begin(request)
-        # The limit is an upper bound on the entries that fit. A repeated listing omits the attributes (`encode=None`),
-        # which the kernel still has.
+        # `size // abi.DIRENT.size` is the most entries that could fit. A repeated listing omits the attributes
+        # (`encode=None`), which the kernel still has.
         if (known := self._listings.find(ino, after, size // abi.DIRENT.size)) is not None:
             page, _ = replies.listing(known, size, plus=plus, encode=None)
             return page
@@ -355,9 +355,9 @@ class FilesystemOperations(Operations):
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
         await self._files.invalidate_stale_pages(inode)
-        # `announce_version` is true if another mount has changed a file that is open here. If an invalidation overtook
-        # this reply, the kernel would discard it and read on with its old size and pages. Such a reply is therefore not
-        # cached, so that nothing invalidates it.
+        # `announce_version` is true if another mount has changed a file that is open here. The kernel must then adopt
+        # this reply, or it would read on with its old size and pages. But it discards the reply if an invalidation of
+        # the inode arrives first. The reply is made uncacheable, so that it gives no cause for an invalidation.
         if self._files.announce_version(inode) or not cached:
             answer.is_cacheable = False
         return self._attributes(inode, answer, is_getattr=True)
@@ -458,9 +458,9 @@ class FilesystemOperations(Operations):
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        # O_DIRECT commits a resent write synchronously. The previous process may already have staged it, and if both
-        # copies were committed at different times, the second could undo a change that another mount made after it had
-        # seen the first.
+        # A resent write must be committed at once, which adding O_DIRECT achieves. The previous process may already
+        # have staged a copy of it. If this copy were committed later, another mount could see the first and change the
+        # data, and this copy would then undo that change.
         flags = request.flags | os.O_DIRECT if request.resent else request.flags
         # WRITE_CACHE marks the writeback of a memory mapping's dirty pages, as opposed to a write(2).
         if request.write_flags & abi.WRITE_CACHE:

@@ -83,13 +83,14 @@ _STAMPS_PER_MS = 1 << 12
 
 The result exceeds any version that a cluster can have reached, even with a `STAMP_JUMP` in every leadership term.
 """
-_STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5  # Serial numbers advance by 32 a second; see `chunk_ids`.
-"""The factor between the metadata version after a restore and the serial number of segments at which it continues.
+_STAMPS_PER_SERIAL = 1000 * _STAMPS_PER_MS >> 5  # 4,096,000 stamps a second, divided by 32 serial numbers a second.
+"""The factor with which a restore encodes the next serial number in the stamp, for the following restore to read.
 
-Each restore takes the serial numbers further ahead of the wall time, and only skipped copysets may have the highest
-ones. Every disk stores the metadata version, so the next restore learns from it how far they have come: `_finish` sets
-the version to at least the next serial number times this factor, and `_restored_serial` divides by it again. The factor
-is the ratio of the rates at which the two numbers follow the wall time.
+A restore adds a margin to the serial numbers, which puts them ahead of the wall time. The following restore must
+continue above them, but may skip the only copysets that have the highest ones. The stamp, however, is on every disk.
+
+The factor is 128,000. If the next serial number is 10, `_finish` sets the stamp to at least 1,280,000, and
+`_restored_serial` later divides that to get at least 10.
 """
 
 
@@ -195,9 +196,11 @@ class RestoreProcedure:
         async with self._context.locks.hold(finding.id):
             every = chain(tables.segments_of(finding.id).values(), tables.held_segments(finding.id))
             segments = [each for each in every if each.first_chunk in finding.segments]
-            # A *held* segment is one that a rollback has replaced at the same index, and that is kept for snapshots. It
-            # is *retired* once the copysets have discarded its other data. It is then allocated without a generation,
-            # because the next restore would otherwise take it for the newer of the two; see `SegmentLayout._assign`.
+            # The new chunks get a new generation, so that they supersede those in the skipped copysets.
+            #
+            # Retired segments are the exception. These are kept only for snapshots, and another segment may have
+            # replaced them at their index. With a new generation, a retired segment would look newer than its
+            # replacement to the next restore; see `SegmentLayout._assign`.
             retired = {first for first, held in tables.held.get(finding.id, {}).items() if held.retired}
             await self._allocations.announce(finding.id, [s for s in segments if s.first_chunk in retired], timeout)
             segments = [each for each in segments if each.first_chunk not in retired]
@@ -300,12 +303,14 @@ class RestoreProcedure:
         # This is the wall time in seconds, unless the clock is implausible.
         now = context.next_epoch(0)
         traces = cluster_inventory.volumes.values()
-        # Serial numbers show in the previous restore's stamp, in the segments that the backup lacks, in generations,
-        # and in each volume's last clone or rollback (even an unfinished one) and its newest snapshot.
+        # Serial numbers show in the previous restore's stamp, in the segments that the backup lacks, and in
+        # generations.
         serials = [self._restored_serial()]
         serials += [chunk_ids.serial_of(max(each.found, default=0)) for each in traces]
         serials += [each.generation for each in traces]
         for facts in restored.values():
+            # They also show in a volume's newest snapshot, and in its last clone or rollback. `without_pending_clone`
+            # treats an unfinished one as finished, so that `first_serial` is its serial number.
             serials += [facts.entry.without_pending_clone().first_serial, *(s.end_serial for s in facts.snapshots[-1:])]
         filesystem_ids = (each.filesystem for _, each in cluster_inventory.partitions)
         # `STAMP_JUMP` serves here only as a large margin. Each `minimum` is the wall time in the counter's own unit:

@@ -90,9 +90,12 @@ class SegmentLayout:
     ) -> None:
         """Start with no changes.
 
-        `unreached` has the copysets that have not answered. It is None if nothing was skipped, so that the reports are
-        complete, and may be empty if only chunkservers were. Segments with a serial number below `restored_serial` were
-        allocated before the previous restore.
+        Segments with a serial number below `restored_serial` were allocated before the previous restore. `unreached`
+        tells whether the reports are complete:
+
+            None       Nothing was skipped. What no copyset reports does not exist.
+            empty      All recorded copysets have answered, but skipped chunkservers may hold others.
+            not empty  These copysets have not answered.
         """
         self._restored_serial = restored_serial
         self._tables = tables
@@ -221,6 +224,7 @@ class SegmentLayout:
         Snapshots with a number below `born` do not include the segment. `born` is only ever lowered, and stays as it is
         if no snapshot was taken after the allocation.
         """
+        # `after` is the position of the first snapshot taken after the allocation. The slice is empty if there is none.
         after = bisect_right(self._ends, _serial(segment))
         return replace(segment, born=min([segment.born, *self._numbers[after : after + 1]]))
 
@@ -259,10 +263,12 @@ class SegmentLayout:
                 # Neither the volume nor a snapshot includes it, which the empty range from `born` to `died` expresses.
                 # The cleaner discards the data of such a held segment, and then frees it.
                 records.append(HeldSegmentRecord(segment=segment, died=segment.born))
-        # A *period* is the time between two rollbacks. Segments are in the same one if they agree on whether they are
-        # current and on the last snapshot that includes them. An index normally has one segment per period, and gets
-        # another only if an allocation has failed, or a restore has skipped the first. Of such rivals, those with data
-        # are kept, or else the newest. Unless exactly one has data, it is unknown which the writer uses.
+        # A *period* is the time between two rollbacks. An index normally has one segment in each. It gets another only
+        # if an allocation has failed, or a restore has skipped the first. Of such *rivals*, those with data are kept,
+        # or else the newest. Unless exactly one has data, it is unknown which the writer uses.
+        #
+        # `stop` counts the snapshots whose `first_serial` is not above the segment's serial number. Only a clone or
+        # rollback changes `first_serial`, so rivals have the same count.
         periods = groupby(used, lambda each: (self._is_current(each), self._snapshots_with(each).stop))
         for (is_current, _), group in periods:
             rivals = sorted(group, key=self._last_allocation)
@@ -280,7 +286,8 @@ class SegmentLayout:
         snapshots = self._snapshots_with(segment)
         # A held segment lives until just after the last snapshot that includes it.
         held = HeldSegmentRecord(segment=segment, died=self._numbers[snapshots[-1]] + 1 if snapshots else segment.born)
-        # Two segments of one period both count as having data only if copysets were skipped, now or by an earlier
-        # restore. The older one then ends where its successor begins. No known rollback has replaced its data, so the
-        # cleaner must not discard that. Marking the segment as `retired` already makes the cleaner skip that step.
+        # A successor exists only if two rivals may both have data, because a restore has skipped copysets. The older
+        # one then ends where its successor begins. No known rollback has replaced its data, so the cleaner must not
+        # discard that. The cleaner discards data only in held segments that are not `retired`, so this one is marked as
+        # such.
         return held if successor is None else replace(held, died=min(held.died, successor.born), retired=True)

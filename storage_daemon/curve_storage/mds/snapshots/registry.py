@@ -1,25 +1,25 @@
 """Take, find and delete snapshots.
 
+Every write carries its volume's snapshot number, `sn`, and snapshot s consists of the writes with numbers up to s.
+Taking it therefore means raising the volume's number to s + 1, and telling the copysets to keep s.
+
+The copysets are told with a *cut*, the versioned list of a volume's snapshots (`volumes.cuts`). It goes to all that
+hold a segment of the volume or of one of its snapshots (`copysets_with_layers`). A cut is *pending* while
+`sent_cut_version` is behind `cut_version`. The *cleaner* (`snapshots.cleaner`) sends pending cuts in the background.
+
+The *facts* are the copy of a volume's records in the copysets (`volumes.facts`). A *restore of the metadata* loads a
+backup of etcd, and rebuilds all later changes from what the copysets have.
+
 A snapshot is taken under its volume's lock, in four steps:
 
-1. The volume's new snapshot number is committed to etcd, with a pending cut of version v + 1 that lacks the snapshot.
-2. Every copyset commits a cut of version v that includes the snapshot.
-3. The snapshot's record is committed, and the cut is no longer pending.
-4. The volume's facts are recorded, so that a restore of the metadata keeps the snapshot. This is left to the caller.
+1. Commit the new snapshot number to etcd, with a pending cut of version v + 1 that lacks the snapshot.
+2. Send every copyset a cut of version v that includes the snapshot.
+3. Commit the snapshot's record, and mark the pending cut as sent. The copysets already have the right list.
+4. Record the facts, so that a restore of the metadata keeps the snapshot. This is left to the caller.
 
-If the third step is never reached, the cleaner sends the pending cut. Its version is higher, so it removes the snapshot
-from the copysets even if the cut of step 2 arrives after it. After the third step it need not be sent, because the list
-that the MDS now has is the one that the copysets have received as version v.
+The pending cut undoes step 2 if step 3 is never reached. Its version is higher, so it wins even if it arrives first.
 
-A *cut* is the versioned list of a volume's snapshots, which its copysets apply (`volumes.cuts`). It is *pending* while
-`sent_cut_version` is behind `cut_version`. The *facts* are the copy of its records in the copysets (`volumes.facts`).
-A cut goes to all copysets that hold a segment of the volume or of one of its snapshots (`copysets_with_layers`).
-
-Every write carries its volume's snapshot number, `sn`, and snapshot s consists of the writes with numbers up to s.
-Taking it therefore means raising the volume's number to s + 1. A *hidden* snapshot is one that users do not see,
-because it was deleted or was taken only to make a clone. The *cleaner* is the background task in `snapshots.cleaner`.
-
-A *restore of the metadata* loads a backup of etcd, and rebuilds all later changes from what the copysets have.
+A *hidden* snapshot is one that users do not see, because it was deleted or was taken only to make a clone.
 """
 
 from __future__ import annotations
@@ -285,11 +285,12 @@ class Snapshots:
         now_ms = context.now_ms()
         for draft in drafts:
             entry = self._check_ready(draft.volume, holder)
-            # The snapshot's number must be at least 1, and at least the one that writes carry now. `next_epoch` is not
-            # specific to epochs: `next_epoch(n - 1)` returns n, or the wall time in seconds if that is higher, so that
-            # no number or version is issued again after a loss of metadata.
+            # The snapshot's number is at least 1, and at least the one that writes carry now. `next_epoch` raises it
+            # and the version to the wall time in seconds, so that neither is issued again after a loss of metadata.
+            # With an `entry.sn` of 900 at the time 1000, the snapshot is number 1000, and later writes carry 1001.
             sn = context.next_epoch(max(entry.sn, 1) - 1)
             version = context.next_epoch(entry.cut_version)
+            # etcd gets `version + 1` for the pending cut of step 1. The cut of step 2, below, has `version`.
             entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
             snapshot = replace(draft, sn=sn, size=entry.size, created_ms=now_ms)
             snapshots.append(replace(snapshot, first_serial=entry.first_serial, end_serial=end_serial))
@@ -329,8 +330,9 @@ class Snapshots:
     async def _send_pending_cut(self, volume: int, timeout: float) -> None:
         """Send a volume's pending cut, such as that of a failed snapshot, before another snapshot is taken.
 
-        A writer may bring a new snapshot number to a copyset before the cut does, but a copyset accepts only one number
-        that no cut has confirmed. All copysets must therefore have the present number before the next is issued.
+        A write with a new snapshot number can reach a copyset before the cut does. The copyset then takes a provisional
+        snapshot, which can need as much space as the volume, so it refuses a further number until the cut arrives.
+        Every copyset must therefore have received the present number before the next is issued.
         """
         entry = self._tables.entries[volume]
         if entry.sent_cut_version != entry.cut_version:

@@ -162,7 +162,8 @@ class DiskCache:
             data = bytes(data)
 
         def put() -> None:
-            # If more than one batch must be evicted, skip this data. `_put` would evict it all at once.
+            # `_trim` returns False if one batch of evictions may not have been enough. The data is then skipped,
+            # because `_put` would evict all the rest at once.
             if self._trim(ino):
                 self._put(ino, stamp, offset, data)
 
@@ -284,6 +285,7 @@ class DiskCache:
                     self._recent.clear()
             if self._sizes:
                 with suppress(OSError):
+                    # Evict batch by batch until no more is needed. 0 means that no inode is spared.
                     while not await self._run_in_worker(lambda: self._trim(0)):
                         note_progress()
 
@@ -375,12 +377,14 @@ class DiskCache:
         ino = after.ino
         stamp = ContentStamp.of(after)
         known = None if before is None else ContentStamp.of(before)
-        # An earlier mount's file is useful only if it has exactly the content before this write.
+        # `known` is the content before this write. An earlier mount's file is useful only if it has exactly that.
         file = self._find_or_adopt(ino, known)
-        # The checks below compare version numbers, which is valid only within one history of the file. If the journal
-        # of a lease that reached version 7 is lost, another write can create a different version 7. `version_lease` is
-        # the lease that assigned a number, or 0 for the metaserver, whose numbers are final. So ignore a file from
-        # another lease, unless it has exactly the content to which this write was applied.
+        # A version number that another lease has assigned may be void. For example, lease A reaches version 7, its
+        # journal is lost, and another write creates a different version 7. The checks below compare only numbers, so
+        # they may use the cached file only in three cases:
+        #     - It has exactly the content before this write.
+        #     - The metaserver has assigned its number (`version_lease` is 0), which is therefore final.
+        #     - The lease of this write has assigned its number.
         if file is not None and file.stamp != known and file.stamp.version_lease not in (0, stamp.version_lease):
             file = None
         # A concurrent read may already have cached this version or a later one.
@@ -392,8 +396,8 @@ class DiskCache:
             self._drop(ino)
             return
         if file is None or file.stamp.version != stamp.version - 1:
-            # The empty file needs only the size before the write, beyond which `advance` knows that unwritten bytes are
-            # zeros. If that size is unknown, the new size makes it assume nothing.
+            # Start with an empty file, whose stamp has only a size. `advance` takes unwritten bytes beyond that size
+            # for zeros, so it must be the size before the write. If that is unknown, the new size is a safe substitute.
             size = before.size if before is not None and before.version == stamp.version - 1 else stamp.size
             file = self._create_file(ino, ContentStamp(0, 0, 0, size))
         file.advance(stamp, ranges, read)

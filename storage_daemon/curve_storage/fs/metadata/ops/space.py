@@ -1,10 +1,12 @@
 """Share the free space of the object store between quota directories.
 
-Quotas count only live data. Overwritten and deleted data also occupies the store until the maintenance worker has freed
-it. Each quota directory may have a quarter of the store's room in such reclaimable data, where the room includes the
-space to which the store can grow. At that allowance the directory's writes wait. Well before, the worker frees the data
-without the usual delays. The allowance shrinks as the store fills, so any number of directories together leave free
-space for the others.
+Quotas count only live data. Overwritten and deleted data also occupies the store, and is *reclaimable* until the
+maintenance worker has freed it. This module keeps one directory's reclaimable data from filling the store.
+
+The store's *free* bytes are those at its present size. Its *room* adds the bytes by which it can still grow. Each quota
+directory has an *allowance* of reclaimable data, which is a quarter of the room. At the allowance, its writes wait.
+Well before, the worker frees the data without the usual delays. The allowance shrinks as the store fills, so any number
+of directories together leave free space for the others.
 
 Deleted files are freed only after every mount has reported which of them it still has open. So that a mount that is out
 of contact does not stop writes at once, they count towards the allowance only beyond the directory's quota, or beyond
@@ -13,7 +15,6 @@ the store's room if that is less. The part that counts is their *excess*.
 Snapshots reserve no space. A directory that exceeds its quota because of its snapshots therefore cannot write to the
 last 15% of the store.
 
-The store's *free* bytes are those at its present size, and its *room* adds the bytes by which it can still grow.
 `SpaceUsage` divides the bytes of a partition or quota directory by the reason for which they are kept:
 
 - `live` data can be read by applications, and `trash` can be restored.
@@ -106,6 +107,7 @@ AMPLE_FREE_BYTES: Final = 4 * GiB
 _MAX_HOLDS: Final = 64
 """The most periods in `StoreState.holds`. A further one extends the last instead."""
 _MAX_REFUSED_TENANTS: Final = 64
+# Stands for an unknown tenant. In `StoreState.refused_until`, it is also set for every refusal, whoever wrote.
 _NO_TENANT: Final = ""
 
 
@@ -269,7 +271,10 @@ def _worth_waiting_for(usage: SpaceUsage, free: int | None) -> int:
 
 
 def _allowance(usage: SpaceUsage, free: int | None) -> int:
-    """Return the reclaimable bytes that a quota directory may have in a store with this much free space."""
+    """Return the reclaimable bytes that a quota directory may have if `free` bytes are available.
+
+    To limit writes, `_writable` passes the store's room. To start freeing early, `describe` passes only its free bytes.
+    """
     if free is None:
         return usage.live + usage.trash + _UNKNOWN_STORE_ALLOWANCE
     return max(_MIN_ALLOWANCE, free // 4)
@@ -342,7 +347,11 @@ def _takes_promised_space(partition: Partition, ino: int, usage: SpaceUsage, sto
 
 
 def _missing_room(partition: Partition, store_room: int) -> int:
-    """Return how many more bytes than can be recovered the store needs to stop being nearly full, or at most 0."""
+    """Return the bytes that the store would lack for 15% of room if all recoverable space were freed, or at most 0.
+
+    This decides whether writes are refused. `_shortfall` decides whether trash is purged, and aims only for the
+    reserve. In a store of 100 GiB, the two goals are 15 GiB and 4 GiB of room.
+    """
     recoverable = recoverable_bytes(partition) + _bytes_in_deleted_quota_dirs(partition)
     return _room_when_nearly_full(_load(partition)) - store_room - recoverable
 
@@ -414,7 +423,10 @@ def _tenant_of_file(partition: Partition, session: int, ino: int) -> str:
 
 
 def _make_room(partition: Partition, tenant: str) -> bool:
-    """Return whether space can be freed for a tenant's refused object. As a last resort, its own share gives way."""
+    """Return whether the worker can free space for a tenant's refused object. This frees nothing itself.
+
+    As a last resort, it marks the tenant as refused, which lets `trash_to_purge` choose the tenant's protected trash.
+    """
     store = _load(partition)
     now = partition.state.clock
     # Every refused upload asks, and adding up the trash reads every quota directory, so the last answer is reused. A
@@ -499,11 +511,12 @@ def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     other_partitions.record(partition, request.totals)
     if any(each.refused_tenants for each in request.totals.values()):
         _mark_full(partition)
-    # What the others have freed is no longer reclaimable, but the store's last report may be older than that. It counts
-    # as free until the next report, or this partition would purge its trash for a shortage that has ended.
+    # The store's last report may not show yet what the others have freed. It must count as free nevertheless, or this
+    # partition would purge its trash for a shortage that has ended.
     store = _load(partition)
-    # `_shortfall` measures progress from `usage_when_full`, so raising it counts their bytes as freed. `freed` is
-    # negative if they have grown, which undoes progress only if the store was full before this report.
+    # Progress is measured as a baseline minus this partition's own usage, so raising a baseline by 1 GiB counts 1 GiB
+    # as freed. `usage` is the baseline of `free_bytes`, and `usage_when_full` that of `_shortfall`. `freed` is negative
+    # if the others have grown. That lowers only `usage_when_full`, and only if the store was already full.
     usage_when_full = store.usage_when_full + (freed if was_full else max(0, freed))
     return _update(
         partition,
