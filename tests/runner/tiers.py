@@ -17,7 +17,7 @@ NOT_SLOW = "not slow"
 QUICK = "quick and not slow"
 NOT_QUICK = "not quick and not slow"
 NOT_PRODUCT = ("bench", "charts", "docs", "e2e", "release", "runner", "test_setup_venv.py")
-"""The entries of tests/unit that test something other than the product's code."""
+"""The directories and files in tests/unit that test documents, charts or tools instead of the product's code."""
 
 
 @dataclass(frozen=True)

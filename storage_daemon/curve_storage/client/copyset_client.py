@@ -12,7 +12,7 @@ Start reading at `CopysetClient.call`. A *route* is the cached members and leade
 *session* provides the access token. Its *generation* rises each time that it is reopened at the MDS.
 
 An attempt without a reply may have been applied. Repeating it is safe because callers number their changes in the
-header, and the copyset applies each number once. The header is encoded anew because the generation may have changed,
+header, and the copyset applies each number once. The header is encoded again because the generation may have changed,
 and because some errors call for another number.
 """
 

@@ -178,7 +178,7 @@ class ObjectServerClient:
                 if redirected and not error.leader:
                     self._suspect_holder = True
                 # Drop the connection, because a new one may lead to another server. Only a connection through the
-                # Service to a standby that knows the holder is kept, since it is the way back and may have to relay.
+                # Service to a standby that knows the holder is kept, since that standby may have to relay requests.
                 if holder or not error.leader:
                     await self._drop_connection(holder, channel)
                 if not hops_left:

@@ -187,7 +187,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._out: list[Buffer] = []
         self._out_size = 0
         self._flush_due = False
-        # Whether parsing has ended for good. The requests in flight still finish.
+        # Whether parsing has ended permanently. The requests in flight still finish.
         self._stopped = False
         # Whether reading from the transport is paused.
         self._reading_paused = False

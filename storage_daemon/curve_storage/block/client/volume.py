@@ -94,7 +94,7 @@ class BlockVolume:
         self._cipher = session.cipher
         self._data = BatchingDataPath(cluster, session, stall, timeout=timeout)
         self._mds = cluster.mds
-        # Only the writer allocates segments, so it can remember for good that one is unallocated. A reader asks again.
+        # Only the writer allocates segments, so it can cache the fact that one is unallocated. A reader asks again.
         self._segments = SegmentMap(cluster.clock, exclusive=not session.read_only)
         self._range_lock = RangeLock()
         self._throttle = VolumeThrottle()

@@ -144,7 +144,7 @@ class Checkpointer:
             group.checkpointed_at = host.clock.monotonic()
         host.metrics.checkpoints.observe(time.perf_counter() - started)
         raft = group.raft
-        # The replica may have been damaged, removed or created anew during the checkpoint.
+        # The replica may have been damaged, removed or recreated during the checkpoint.
         if raft is not None and engine.groups.get(group.id) is group:
             # The index also covers no-op and membership entries, which do not change the state machine.
             engine.checkpointed(group, index)

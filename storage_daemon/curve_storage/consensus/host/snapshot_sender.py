@@ -351,7 +351,7 @@ class SnapshotSender:
                 if not reply.needed:
                     raise Aborted("the receiver no longer needs this snapshot", where=f"member {member_id}")
                 # The source has left out what the receiver held at the start. A restarted receiver begins the transfer
-                # anew, possibly with other data. It would reject a later piece as out of order, but accept the first,
+                # again, possibly with other data. It would reject a later piece as out of order, but accept the first,
                 # and then keep chunks that are now stale or deleted.
                 if reply.held != held:
                     raise Aborted(

@@ -8,7 +8,7 @@ they are acknowledged, so refusing one loses no data. `fs.metadata.ops.space` ca
 The metaserver's reply also limits *inline* data, which is stored on the metaservers instead of in objects. Only writes
 of at most INLINE_LIMIT bytes are stored that way, and there are two kinds:
 
-- A write that ends within the first INLINE_LIMIT bytes of its file counts as a *small file*, and stays inline for good.
+- A write that ends within the first INLINE_LIMIT bytes of its file counts as a *small file*, and is always inline.
   The reply says only whether more of these are allowed.
 - Any other one stays inline until the file is compacted. The reply has a number of bytes for these.
 """

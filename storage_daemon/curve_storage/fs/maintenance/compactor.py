@@ -265,7 +265,7 @@ class Compactor:
     async def _copy_slice(self, inode: Inode, plan: Plan, target: Slice) -> Slice:
         """Upload the objects of a new slice and return it with their checksums, or return it with inline data."""
         ino = inode.ino
-        # The first INLINE_LIMIT bytes of a file may stay in the metadata for good, so a small file needs no object.
+        # The first INLINE_LIMIT bytes of a file may stay in the metadata permanently, so a small file needs no object.
         if target.end <= INLINE_LIMIT and await self._keeps_small_files(inode):
             return self._objects.inline_slice(target.offset, await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None

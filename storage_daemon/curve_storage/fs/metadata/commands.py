@@ -117,7 +117,7 @@ from curve_storage.fs.protocol.requests.trash import ExpireTrash, PurgeTrash, Re
 _CONTINUATION_ERRNOS = (errno.EINPROGRESS, errno.ERANGE)
 """Errors after which the client continues with another command under the same request ID, so they are not cached.
 
-EINPROGRESS means that a large truncation or allocation is partly done, and ERANGE that an append must be split anew.
+EINPROGRESS means that a large truncation or allocation is partly done, and ERANGE that an append must be split again.
 """
 
 
@@ -328,7 +328,7 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
-    """Mark a session as ended for good, and release its quota reservations and write leases."""
+    """Mark a session as permanently ended, and release its quota reservations and write leases."""
     session.ended = True
     session.replies = {}
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))

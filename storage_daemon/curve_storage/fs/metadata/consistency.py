@@ -18,7 +18,7 @@ of keys are listed in `keys`. These terms are used:
 
 An inode that has lost its last name is either kept by entries in the trash (`trash_links`), or *unlinked*: it waits in
 a queue for its removal. The quota counts it only while a mount has it open (`open_unlinked`). When a quota directory is
-deleted for good, its record goes first and its inodes follow gradually, so fewer checks apply to them.
+permanently deleted, its record goes first and its inodes follow gradually, so fewer checks apply to them.
 """
 
 from __future__ import annotations

@@ -117,7 +117,7 @@ class MountSession(msgspec.Struct, array_like=True):
 
     def on_command(self, header: RequestHeader, clock: int) -> bytes | None:
         """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
-        # `rejection` has ruled out older generations. A newer one numbers its commands anew, so `low` may fall.
+        # `rejection` has ruled out older generations. A newer one restarts the numbering, so `low` may fall.
         self.low = max(self.low, header.low) if header.generation == self.generation else header.low
         self.generation = header.generation
         self.last_seen = clock
@@ -129,7 +129,7 @@ class MountSession(msgspec.Struct, array_like=True):
         self.replies = {key: each for key, each in self.replies.items() if self._is_needed(key, each, header)}
         if same_attempt is not None and same_attempt.generation == header.generation:
             return same_attempt.reply
-        # Each process numbers its commands anew, so only a request ID identifies a command of an earlier one.
+        # Each process restarts the numbering, so only a request ID identifies a command of an earlier one.
         if cached is None or (not header.request_id and cached.generation != header.generation):
             return None
         # Store it again under this attempt's generation and number, so that it is kept until this process has it.

@@ -325,7 +325,7 @@ class KernelCache:
                 finished.result()
             query = WatchInvalidations(state.term, state.number, [ino for inos in tasks.values() for ino in inos], late)
             reply = await metadata.query_partition(partition_ino, query)
-            # Each leader numbers its invalidations anew.
+            # Each leader restarts the numbering of invalidations.
             if reply.term != state.term:
                 state.term = reply.term
                 state.number = 0

@@ -63,7 +63,7 @@ def describe_loss(tables: Tables, monitor: ClusterMonitor, key: CopysetKey, now:
 
 
 def _find_voters(monitor: ClusterMonitor, record: CopysetRecord) -> tuple[int, ...]:
-    """Return the recorded members, and the target of a move that has gone too far to continue without it.
+    """Return the disks that a local copyset needs: its recorded members, and a move's target once that is a voter.
 
     While the only replica moves to another disk, the record names just the source. Once the source reports the target
     as a voter (joint consensus), every write needs both, so losing the target stops the copyset too. `epoch` is the

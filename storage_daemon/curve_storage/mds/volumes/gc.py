@@ -124,8 +124,8 @@ class VolumeGarbageCollector:
         state = context.monitor.servers.get(disk)
         if state is None or context.monitor.online(disk, context.clock.monotonic()) is not OnlineState.ONLINE:
             return False
-        most_used = state.beat.capacity * (1 - trash.MIN_FREE_FRACTION)
-        return state.beat.disk is DiskState.FULL or state.beat.used > most_used
+        max_used_bytes = state.beat.capacity * (1 - trash.MIN_FREE_FRACTION)
+        return state.beat.disk is DiskState.FULL or state.beat.used > max_used_bytes
 
     def _is_available(self, key: CopysetKey) -> bool:
         context = self._context

@@ -8,7 +8,7 @@ is to supervise one that an earlier volume host has started. The *facts* of a co
 has negotiated, which every later process needs. The *warm spare* is a process that has already imported its code and
 waits for its arguments, which makes a takeover fast.
 
-Two rules explain most of the order of the steps. The kernel ends a connection for good when the last copy of its
+Two rules explain most of the order of the steps. The kernel aborts a connection when the last copy of its
 descriptor is closed, so the keeper must have a copy before a process that may hold the last one is killed. And a
 request must not fail merely because its process is being replaced. Before an upgrade, the old process is therefore
 *prepared*: it *withholds* the reply to any request that fails, and the next process runs that request again.
@@ -134,7 +134,7 @@ class SupervisedProcess(ABC):
         self.where = where
         self._keeper_key = keeper_key
         self._session_facts: SessionParameters | None = None
-        # Why the volume or mount has failed for good, after which no data process is started for it.
+        # Why the volume or mount has failed permanently, after which no data process is started for it.
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
         self._log = logs.get("supervisor").bind(path=where)

@@ -69,7 +69,7 @@ def _successor_of(partition: Partition, ino: int) -> int:
     """Return the successor of a quota directory, or 0 if it has none or is not deleted."""
     removed = partition.get(keys.key(keys.REMOVED_QUOTA_DIR, ino))
     source = partition.get_quota_dir(ino) if removed is None else decode_quota_dir(removed)
-    # A deleted directory is either in the trash, or has been removed for good.
+    # A deleted directory is either in the trash, or has been permanently removed.
     if source is None or (removed is None and not source.in_trash):
         return 0
     for key, _ in partition.scan_prefix(keys.key(keys.CLONE, ino), _MAX_CANDIDATES):

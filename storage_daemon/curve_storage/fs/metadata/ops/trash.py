@@ -103,7 +103,7 @@ def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
 
 
 def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEntry], bool]:
-    """Return the next entries to purge, and whether that happens before their time because space is short.
+    """Return the next trash entries to purge, and whether a lack of space purges them before they expire.
 
     The first of these reasons that applies determines the result:
 

@@ -28,7 +28,7 @@ class TrashReply(Reply):
 
 
 class ExpireTrashReply(Reply):
-    """The number of purged trash entries, and whether they were purged before their time because space was short."""
+    """The number of purged trash entries, and whether a lack of space purged them before they expired."""
 
     purged: int = 0
     early: bool = False
