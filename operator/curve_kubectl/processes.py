@@ -8,18 +8,33 @@ from __future__ import annotations
 
 import os
 import re
+import select
+import selectors
 import shutil
 import subprocess
 import sys
 import tempfile
+import time
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import IO, NamedTuple
 
 from curve_kubectl.relay import relay
-from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from curve_storage.errors import (
+    CurveError,
+    DeadlineExceeded,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    ResourceExhausted,
+    Unavailable,
+)
+from curve_storage.units import MiB
 
+MAX_OUTPUT_BYTES = 64 * MiB
+"""The limit for each output stream that is kept in memory. A compromised node could send output without end."""
+_READ_BYTES = 65536
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _ERRORS: dict[str, type[CurveError]] = {
     "(Forbidden)": PermissionDenied,
@@ -54,16 +69,56 @@ def _start(
         raise CurveError("cannot find kubectl", todo="Install it in a directory on PATH") from None
 
 
+def _communicate(process: subprocess.Popen[bytes], stdin: bytes, timeout: float) -> tuple[bytes, bytes]:
+    """Act like `Popen.communicate`, but return early when standard output or error exceeds MAX_OUTPUT_BYTES."""
+    assert process.stdin is not None and process.stdout is not None and process.stderr is not None
+    deadline = time.monotonic() + timeout
+    outputs = {process.stdout.fileno(): bytearray(), process.stderr.fileno(): bytearray()}
+    with selectors.DefaultSelector() as selector:
+        selector.register(process.stdin, selectors.EVENT_WRITE)
+        for descriptor in outputs:
+            selector.register(descriptor, selectors.EVENT_READ)
+        while selector.get_map() and all(len(each) <= MAX_OUTPUT_BYTES for each in outputs.values()):
+            if (remaining := deadline - time.monotonic()) <= 0:
+                raise subprocess.TimeoutExpired(process.args, timeout)
+            for key, _ in selector.select(remaining):
+                if key.fd not in outputs:
+                    stdin = _write_some(key.fd, stdin)
+                    if not stdin:
+                        selector.unregister(key.fd)
+                        process.stdin.close()
+                elif data := os.read(key.fd, _READ_BYTES):
+                    outputs[key.fd] += data
+                else:
+                    selector.unregister(key.fd)
+        if not selector.get_map():
+            process.wait(max(deadline - time.monotonic(), 0))
+    output, error_output = outputs.values()
+    return bytes(output), bytes(error_output)
+
+
+def _write_some(pipe: int, data: bytes) -> bytes:
+    """Write as much as a writable pipe takes without blocking. Return the rest, or nothing if the reader has gone."""
+    try:
+        return data[os.write(pipe, data[: select.PIPE_BUF]) :]
+    except BrokenPipeError:
+        return b""
+
+
 def _run(options: Sequence[str], arguments: Sequence[str], stdin: str = "", timeout: float = 60.0) -> str:
-    """Return the output of kubectl. Raises a CurveError if it fails or takes more than `timeout` seconds."""
+    """Return the output of kubectl. Raises a CurveError if it fails, prints too much or exceeds `timeout` seconds."""
     where = f"kubectl {arguments[0]}"
     with _start(options, arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         try:
-            output, error_output = process.communicate(stdin.encode(), timeout)
+            output, error_output = _communicate(process, stdin.encode(), timeout)
         except subprocess.TimeoutExpired:
             raise DeadlineExceeded(f"it has not finished within {timeout:g} seconds", where=where) from None
         finally:
             process.kill()
+    if max(len(output), len(error_output)) > MAX_OUTPUT_BYTES:
+        raise ResourceExhausted(
+            f"its output exceeds {MAX_OUTPUT_BYTES // MiB} MiB", where=where, todo="Check the node of the pod"
+        )
     if process.returncode:
         errors = error_output.decode(errors="replace")
         kind = next((kind for phrase, kind in _ERRORS.items() if phrase in errors), CurveError)

@@ -15,11 +15,15 @@ from curve_kube import responses
 from curve_kube.client import subresource_path
 from curve_kube.connection import Request
 from curve_kube.objects.pods import Pod
+from curve_storage.diagnosis.samples import MAX_SCRAPE_BYTES
 from curve_storage.errors import Unavailable
+from curve_storage.units import MiB
 
 _API_TIMEOUT_SECONDS = 30
 _SCRAPE_TIMEOUT_SECONDS = 10
 _MAX_REQUESTS = 32
+_MAX_LOG_BYTES = 16 * MiB
+"""The limit for one log. The pod's node sends it, and may ignore the number of lines that was asked for."""
 # The first byte of each WebSocket message of a port forward is its channel.
 _DATA_CHANNEL = 0
 _ERROR_CHANNEL = 1
@@ -62,7 +66,13 @@ class ProxyConnection:
         query = {"container": container, "previous": str(int(previous)), "tailLines": str(lines)}
         async with self.send(Request("GET", path, query)) as response:
             await responses.check_status(response, path)
-            return (await response.read()).decode(errors="replace")
+            log = bytearray()
+            async for part in response.content.iter_any():
+                log += part
+                if len(log) > _MAX_LOG_BYTES:
+                    log += b"\n[the rest of the log is too long to read]\n"
+                    break
+            return log.decode(errors="replace")
 
     async def scrape(self, namespace: str, pod: str, port: int) -> tuple[str, float]:
         """Return a pod's metrics, and the time at which they arrived.
@@ -84,6 +94,8 @@ class ProxyConnection:
                 if message.type == aiohttp.WSMsgType.BINARY and message.data and message.data[0] in channels:
                     channels[message.data[0]] += message.data[1:]
                     received = time.time()
+                if sum(map(len, channels.values())) > MAX_SCRAPE_BYTES:
+                    raise Unavailable(f"its metrics exceed {MAX_SCRAPE_BYTES // MiB} MiB", where=pod)
         # Each channel begins with two bytes for the port number.
         head, _, body = channels[_DATA_CHANNEL][2:].partition(b"\r\n\r\n")
         length = re.search(rb"(?i)content-length: (\d+)", head)

@@ -17,12 +17,13 @@ from curve_storage.diagnosis import convert
 from curve_storage.diagnosis.assemble import assemble, without_mds
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState
-from curve_storage.diagnosis.samples import Scrape, Target, parse
+from curve_storage.diagnosis.samples import MAX_SCRAPE_BYTES, Scrape, Target, parse
 from curve_storage.errors import CurveError, NoBackupStore
 from curve_storage.proto import backups_pb2, filesystems_pb2, replications_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.config import TlsFiles
+from curve_storage.units import MiB
 
 T = TypeVar("T")
 
@@ -50,7 +51,9 @@ async def collect_state(
     """
     # Parsing the metrics of many daemons takes a while, which must not count against the time limit of the others.
     timeout = aiohttp.ClientTimeout(total=5 * TIMEOUT_SECONDS, sock_connect=TIMEOUT_SECONDS, sock_read=TIMEOUT_SECONDS)
-    async with aiohttp.ClientSession(timeout=timeout) as session:
+    async with aiohttp.ClientSession(
+        timeout=timeout, auto_decompress=False, skip_auto_headers=["Accept-Encoding"]
+    ) as session:
         scraping = asyncio.gather(*(_scrape(session, target) for target in targets))
         state, scrapes = await asyncio.gather(_read_mds(mds, tls, previous), scraping)
     return await asyncio.to_thread(assemble, state, scrapes, kubernetes)
@@ -58,12 +61,25 @@ async def collect_state(
 
 async def _scrape(session: aiohttp.ClientSession, target: Target) -> Scrape:
     try:
-        async with session.get(f"http://{target.address}/metrics", raise_for_status=True) as response:
+        # The daemon's node controls the answer, which must neither lead to another server nor fill the memory.
+        async with session.get(f"http://{target.address}/metrics", allow_redirects=False) as response:
             now = time.time()
-            text = await response.text("utf-8")
+            text = await _read_metrics(response)
         return Scrape(target=target, time=now, series=await asyncio.wrap_future(_PARSER.submit(parse, text)))
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return Scrape(target=target, time=time.time(), error=str(error) or "the request timed out")
+
+
+async def _read_metrics(response: aiohttp.ClientResponse) -> str:
+    """Return the body of a successful response. Raises ValueError for any other, or if it is too long."""
+    if response.status != 200:
+        raise ValueError(f"it answered with the HTTP status {response.status}")
+    body = bytearray()
+    async for part in response.content.iter_any():
+        body += part
+        if len(body) > MAX_SCRAPE_BYTES:
+            raise ValueError(f"its metrics exceed {MAX_SCRAPE_BYTES // MiB} MiB")
+    return body.decode()
 
 
 async def _read_mds(mds: MdsClient | None, tls: TlsFiles | None, previous: ClusterState | None) -> ClusterState:

@@ -12,6 +12,10 @@ import sys
 
 from msgspec import Struct
 
+from curve_storage.units import MiB
+
+MAX_SCRAPE_BYTES = 64 * MiB
+"""The limit for the metrics of one daemon, whose node may be compromised."""
 _LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 _ESCAPE = re.compile(r"\\(.)")
 # The label `le` of a histogram's bucket, at the start of the labels or after a comma.
