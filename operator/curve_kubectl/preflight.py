@@ -33,8 +33,8 @@ _MIN_USABLE_BYTES = 16 << 30
 """The space that a node should have beyond what Curve leaves free on a shared disk."""
 _MAX_SYNC_SECONDS = 0.01
 _MAX_SKEW_SECONDS = 2.0
-_PLAIN_PATH = re.compile(r"(/\.?\w[\w.@+-]*)+", re.ASCII)
-"""A path that means nothing else in YAML or in a shell, and has no `..`."""
+_KUBELET_PATH = re.compile(r"(/\.?\w[\w.@+-]*)*/kubelet", re.ASCII)
+"""A path that ends with /kubelet, means nothing else in YAML or in a shell, and has no `..`."""
 
 Result = Literal["passed", "warning", "failed"]
 
@@ -176,7 +176,8 @@ def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_
     yield check("kernel", bool(supports_fuse_resend(facts.kernel)), "warning", facts.kernel, remedy)
     directory = facts.kubelet_directory
     remedy = "Set csi.kubeletDir to the kubelet's --root-dir, which must be on a shared mount"
-    yield check("kubelet directory", bool(_PLAIN_PATH.fullmatch(directory)), "warning", directory or "unknown", remedy)
+    is_usual = bool(_KUBELET_PATH.fullmatch(directory))
+    yield check("kubelet directory", is_usual, "warning", directory or "unknown", remedy)
     if directory:
         remedy = f"Run `mount --make-rshared` for the mount that contains {directory} at every boot"
         yield check("mount propagation", facts.is_shared, "failed", "shared" if facts.is_shared else "private", remedy)
@@ -205,9 +206,9 @@ def suggest_values(survey: Survey, directory: str) -> dict[str, Any]:
     """Return the Helm values that the inspected nodes need: their kubelet directories and the data directory."""
     values: dict[str, Any] = {}
     found = Counter(each.kubelet_directory for each in survey.values() if isinstance(each, NodeFacts))
-    # Accept only plain paths. A compromised node could report any text, and the chart puts it into the privileged pods
-    # of all nodes.
-    if kubelet := [path for path, _ in found.most_common() if _PLAIN_PATH.fullmatch(path)]:
+    # A compromised node could report any text, such as /etc/nologin. The chart would create that directory on all
+    # nodes, and mount it into privileged pods.
+    if kubelet := [path for path, _ in found.most_common() if _KUBELET_PATH.fullmatch(path)]:
         values["csi"] = {"kubeletDir": kubelet[0], "otherKubeletDirs": kubelet[1:]}
     if directory != DATA_DIRECTORY:
         values["cluster"] = {"spec": {"dataDir": directory}}

@@ -175,13 +175,13 @@ def test_values_name_every_kubelet_directory_and_unchecked_node_is_critical() ->
     assert probe.find_kubelet_directory(line) == ("/k0s", True)
     assert probe.find_kubelet_directory(line.replace("shared", "master")) == ("/k0s", False)
     survey: preflight.Survey = {
-        "a": dataclasses.replace(GOOD, kubelet_directory="/k0s"),
+        "a": dataclasses.replace(GOOD, kubelet_directory="/k0s/kubelet"),
         "b": GOOD,
         "c": GOOD,
         "d": CurveError("down"),
     }
     assert preflight.suggest_values(survey, "/data") == {
-        "csi": {"kubeletDir": "/var/lib/kubelet", "otherKubeletDirs": ["/k0s"]},
+        "csi": {"kubeletDir": "/var/lib/kubelet", "otherKubeletDirs": ["/k0s/kubelet"]},
         "cluster": {"spec": {"dataDir": "/data"}},
     }
     assert [(each.subject, each.severity) for each in preflight.to_findings(preflight.evaluate(survey))] == [
@@ -190,7 +190,8 @@ def test_values_name_every_kubelet_directory_and_unchecked_node_is_critical() ->
 
 
 @pytest.mark.parametrize(
-    "path", ["/x}\r        command: [evil]\r        x:\r        - {a: b", "/x, subPath: y", "/a/../b"]
+    "path",
+    ["/x}\r        command: [evil]\r        x:\r        - {a: b", "/x, subPath: y", "/a/../kubelet", "/etc/nologin"],
 )
 def test_node_cannot_put_more_than_a_path_into_the_values(path: str) -> None:
     survey: preflight.Survey = {"a": dataclasses.replace(GOOD, kubelet_directory=path), "b": GOOD, "c": GOOD}
