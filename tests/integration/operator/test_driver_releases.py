@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -11,8 +12,27 @@ from tests.support.control_plane import ControlPlane, program
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.slow]
 
+IMPOSTOR = """
+apiVersion: v1
+kind: Namespace
+metadata: {name: driver-tenant}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: curve-volumehost, namespace: driver-tenant}
+spec:
+  selector: {matchLabels: {app: impostor}}
+  template:
+    metadata: {labels: {app: impostor}}
+    spec:
+      containers: [{name: idle, image: idle}]
+      volumes: [{name: data, hostPath: {path: /srv/curve}}]
+"""
 
-def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernetes: ControlPlane) -> None:
+
+def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(
+    kubernetes: ControlPlane, tmp_path: Path
+) -> None:
     helm = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"]
 
     def install(namespace: str, *settings: str) -> str:
@@ -28,6 +48,10 @@ def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernete
         return kubernetes.kubectl("get", "daemonset", "curve-volumehost", f"--namespace={namespace}", path).stdout
 
     try:
+        # A tenant's DaemonSet is not a release.
+        impostor = tmp_path / "impostor.yaml"
+        impostor.write_text(IMPOSTOR)
+        assert kubernetes.kubectl("apply", f"--filename={impostor}").returncode == 0
         assert install("driver-a", "dataDir=/srv/curve") == ""
         assert "is used by the release in the namespace driver-a" in install("driver-b", "dataDir=/srv//curve")
         assert install("driver-b") == ""

@@ -145,9 +145,14 @@ http
 {{- define "curve.csi.checkDataDir" -}}
 {{- $dir := clean (include "curve.csi.dataDir" .) }}
 {{- if ne $dir (include "curve.csi.dataDirOf" (lookup "apps/v1" "DaemonSet" .Release.Namespace "curve-volumehost")) }}
-{{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
-{{- if and (eq .metadata.name "curve-volumehost") (eq $dir (include "curve.csi.dataDirOf" .)) }}
-{{- fail (printf "csi.dataDir %s is used by the release in the namespace %s. Two releases cannot share a directory: set another csi.dataDir" $dir .metadata.namespace) }}
+{{- /* Any tenant can create a DaemonSet of this name, so the releases are found through their ClusterRoleBindings. */}}
+{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" .) "curve-csi" }}
+{{- range .subjects }}
+{{- if and .namespace (eq $dir (include "curve.csi.dataDirOf" (lookup "apps/v1" "DaemonSet" .namespace "curve-volumehost"))) }}
+{{- fail (printf "csi.dataDir %s is used by the release in the namespace %s. Two releases cannot share a directory: set another csi.dataDir" $dir .namespace) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
