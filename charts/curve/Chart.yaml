@@ -4,5 +4,5 @@ description: The Curve operator, a storage cluster, a shared file system and the
 type: application
 version: 0.2.0
 appVersion: "0.2.0"
-kubeVersion: ">=1.29.0-0"
+kubeVersion: ">=1.30.0-0"
 keywords: [storage, block, filesystem, csi, curve]

@@ -61,7 +61,7 @@ _PROVISIONER = "volume.kubernetes.io/storage-provisioner"
 Kubernetes does not set it while it sees a spare PersistentVolume, even one that it may not bind.
 """
 _UNPROTECTED = (
-    "Warning: replicated PVCs are not protected from deletion, which needs Kubernetes 1.30 and the Helm value "
+    "Warning: replicated PVCs are not protected from deletion, which needs the Helm value "
     "deletionProtection.enabled. A PVC that is deleted at the primary leaves the replication, even if a StatefulSet "
     "with `whenScaled: Delete` or the deletion of the namespace is the cause."
 )

@@ -37,7 +37,7 @@ async def apply_crds(kube: KubeClient) -> None:
 def check_unused(cluster: CurveCluster) -> None:
     """Raise FailedPrecondition if a CurveCluster's status shows data and its deletion has not been confirmed.
 
-    Admission policies normally refuse this earlier, but Kubernetes 1.29 has none, and a deletion cannot be undone.
+    Admission policies normally refuse this earlier, but they can be turned off, and a deletion cannot be undone.
     """
     name = cluster.name
     confirmed = cluster.metadata.annotations.get(names.ANNOTATION_CONFIRM) == name

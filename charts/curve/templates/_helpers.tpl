@@ -254,21 +254,13 @@ spec:
         securityContext: {{- include "curve.restrictedContainer" . | nindent 10 }}
 {{- end }}
 
-{{- /* The version in which the API server offers admission policies, or empty if it has none. */}}
-{{- define "curve.admissionPolicyVersion" -}}
-{{- if semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version }}v1
-{{- else if .Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1beta1/ValidatingAdmissionPolicy" }}v1beta1
-{{- end }}
-{{- end }}
-
 {{- /* The binding that enforces an admission policy, and the start of that policy. The caller appends its spec. Takes a
        dict with root, part (operator, csi or hook, for the labels), name and optionally paramRef, which selects the
        objects that the policy receives as `params`. If there are no such objects, the request is allowed. */}}
 {{- define "curve.boundPolicy" }}
-{{- $version := include "curve.admissionPolicyVersion" .root }}
 {{- $metadata := dict "name" .name "labels" (include (printf "curve.%s.labels" .part) .root | fromYaml) }}
 ---
-apiVersion: admissionregistration.k8s.io/{{ $version }}
+apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata: {{- toYaml $metadata | nindent 2 }}
 spec:
@@ -278,7 +270,7 @@ spec:
   {{- end }}
   validationActions: [Deny]
 ---
-apiVersion: admissionregistration.k8s.io/{{ $version }}
+apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {{- toYaml $metadata | nindent 2 }}
 {{- end }}

@@ -2,7 +2,7 @@
        cannot refuse it. Instead, Helm begins by creating the ConfigMap of the target revision, while the policy is still
        that of the current one. `lookup` finds nothing under `helm template`, whose output Helm never rolls back. */}}
 {{- $guarded := and .Values.deletionProtection.enabled .Values.csi.enabled }}
-{{- if and $guarded (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) (lookup "v1" "Namespace" "" "kube-system") }}
+{{- if and $guarded (lookup "v1" "Namespace" "" "kube-system") }}
 {{- $namespace := .Release.Namespace }}
 {{- $dataDir := clean (include "curve.csi.dataDir" .) }}
 apiVersion: v1

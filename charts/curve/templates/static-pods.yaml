@@ -1,4 +1,4 @@
-{{- if and (or .Values.operator.enabled .Values.csi.enabled) (include "curve.admissionPolicyVersion" .) }}
+{{- if or .Values.operator.enabled .Values.csi.enabled }}
 {{- $namespaces := list .Release.Namespace }}
 {{- if .Values.operator.enabled }}{{ $namespaces = concat $namespaces (.Values.operator.watchNamespaces | default list) }}{{ end }}
 {{- /* The control plane's own static pods are in kube-system, so only the rule for labels applies there. */}}

@@ -21,7 +21,7 @@ spec:
 
 {{- /* `lookup` finds nothing under `helm template`, whose output Helm never uninstalls. */}}
 {{- $guarded := and .Values.deletionProtection.enabled (or .Values.operator.enabled .Values.cluster.enabled .Values.csi.enabled) }}
-{{- if and $guarded (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) (lookup "v1" "Namespace" "" "kube-system") }}
+{{- if and $guarded (lookup "v1" "Namespace" "" "kube-system") }}
 {{- $guard := printf "%s-uninstall-guard" .Release.Name }}
 {{- $override := printf "kubectl label configmap %s -n %s operator.curve.io/uninstall-guard-" $guard .Release.Namespace }}
 apiVersion: v1

@@ -92,13 +92,13 @@ PACKAGES = (
 )
 OLDEST_KUBERNETES = (
     Package(
-        "kubernetes-server-1.29.4-hca7a7c1_0.conda",
-        "5faca8d0481bde579f00d1fda0b4a97e0b33f36526a9ea1188a75a0fbfe381d3",
+        "kubernetes-server-1.30.3-haa56f51_0.conda",
+        "f56586392571c56af013cdf364167ae8dc7d7ab93acc06bab90d5133f62a60f6",
         ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
     ),
     Package(
-        "kubernetes-node-1.29.4-hca7a7c1_0.conda",
-        "1b2c35e8f021cb8aa0f98c54456645bb42dd646ad32a060bf58ab0fb7942db6b",
+        "kubernetes-node-1.30.3-haa56f51_0.conda",
+        "f68ae0e802d5db2bdbdb46b512a7b64fcf3eac339c10330ce77e48ec2581595e",
         ("kubelet", "kube-proxy"),
     ),
 )

@@ -119,24 +119,14 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
         assert allowed("", resource, "delete")
 
 
-@pytest.mark.parametrize(
-    ("flags", "version"),
-    [
-        (("--kube-version=1.36.0",), "v1"),
-        (("--kube-version=1.30.5-gke.1",), "v1"),
-        (("--kube-version=1.29.0",), ""),
-        (
-            ("--kube-version=1.29.0", "--api-versions=admissionregistration.k8s.io/v1beta1/ValidatingAdmissionPolicy"),
-            "v1beta1",
-        ),
-    ],
-)
-def test_deletion_protection_uses_available_admission_policy_version(flags: tuple[str, ...], version: str) -> None:
+@pytest.mark.parametrize("version", ["1.30.5-gke.1", "1.36.0"])
+def test_policy_against_static_pods_cannot_be_turned_off(version: str) -> None:
+    flags = (f"--kube-version={version}",)
     found = [item for item in render("operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
-    assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 6 * bool(version)
+    assert [item["apiVersion"] for item in found] == ["admissionregistration.k8s.io/v1"] * 6
     without = render("operator", "deletionProtection.enabled=false", flags=flags)
     remaining = [item["metadata"]["name"] for item in without if "AdmissionPolicy" in item["kind"]]
-    assert remaining == ["curve-static-pods.curve.curve"] * 2 * bool(version)
+    assert remaining == ["curve-static-pods.curve.curve"] * 2
 
 
 @pytest.mark.parametrize(

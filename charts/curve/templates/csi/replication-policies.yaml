@@ -1,6 +1,6 @@
 {{- /* Kubernetes binds and deletes PVCs without asking a CSI driver, so only the API server can refuse that. It checks
        each request against each CurveReplication of the release, which a policy receives as `params`. */}}
-{{- if and .Values.csi.enabled .Values.deletionProtection.enabled (include "curve.admissionPolicyVersion" .) }}
+{{- if and .Values.csi.enabled .Values.deletionProtection.enabled }}
 {{- $prefix := printf "%s-curve-replicated-pvc" .Release.Namespace }}
 {{- $policy := dict "root" . "part" "csi" "paramRef" (dict "namespace" .Release.Namespace "selector" dict) }}
 {{- include "curve.boundPolicy" (merge (dict "name" (print $prefix "-binding")) $policy) }}

@@ -1,6 +1,6 @@
 {{- if .Values.operator.enabled }}
 {{- $served := include "curve.operator.namespaces" . | splitList "," | compact }}
-{{- if and .Values.deletionProtection.enabled (include "curve.admissionPolicyVersion" .) }}
+{{- if .Values.deletionProtection.enabled }}
 {{- include "curve.boundPolicy" (dict "root" . "part" "operator" "name" (printf "%s-curve-deletion" .Release.Namespace)) }}
 # The API server refuses to delete a cluster with volumes or a file system in use, so an accidental deletion does not
 # even set a deletionTimestamp. The operator's finalizer is the fallback for API servers without admission policies, and
