@@ -2,9 +2,9 @@
 
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated
-volume. `baseline` is an earlier commit in the same configuration. `curve-no-tls` runs only the jobs with
-large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file data on an S3 server. These
-two and the other systems run only the file jobs.
+volume. `baseline` is an earlier commit in the same configuration. `curve-cleartext` has the TLS mode AuthenticateOnly,
+and runs only the jobs with large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file
+data on an S3 server. These two and the other systems run only the file jobs.
 
 The report has the median rate of each job, the medians of the ratios within each round, and for Curve the CPU time
 that each kind of process has spent on the job. Curve's daemons run the packages on PYTHONPATH.
@@ -39,6 +39,7 @@ from bench.peers import ceph, files, gluster, seaweed
 from bench.peers.installation import install
 from curve_storage.crypto import keyring
 from curve_storage.playground import state
+from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import GiB, MiB
 from testkit import sandbox
 from testkit.playground.cluster import LOG_SIZE, benchmark_cluster, mark_of, progress, require, workspace
@@ -51,7 +52,7 @@ _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
     "gluster": gluster.Gluster,
     "seaweedfs": seaweed.Seaweed,
 }
-SYSTEMS = ("baseline", "curve", "curve-no-tls", "curve-encrypted", "curve-s3", *_PEERS)
+SYSTEMS = ("baseline", "curve", "curve-cleartext", "curve-encrypted", "curve-s3", *_PEERS)
 JOBS = (*two_mount_jobs.JOBS, *volume_jobs.JOBS)
 _GROUPS = {
     "files": tuple(two_mount_jobs.DEFAULT_JOBS),
@@ -130,7 +131,7 @@ def _start_s3(directory: Path) -> None:
 
 
 def _jobs_of(name: str, selected: list[str]) -> list[str]:
-    if name == "curve-no-tls":
+    if name == "curve-cleartext":
         return [job for job in selected if job in _GROUPS["large"]]
     return [job for job in selected if name in ("baseline", "curve") or job in two_mount_jobs.JOBS]
 
@@ -155,7 +156,7 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
             disk_size=store_size + volumes.size + _POOL_RESERVE,
             metaservers=3 if has_files else 0,
             log_size=log_size,
-            tls=name != "curve-no-tls",
+            tls=TlsMode.AUTHENTICATE_ONLY if name == "curve-cleartext" else TlsMode.ENCRYPT,
             encryption_keys=keys,
             environment=environment,
             suffix=f"-{name}",
@@ -267,7 +268,7 @@ def goals_table(rows: list[Row]) -> Table:
     for row in (row for row in rows if row.step.writes_new_data):
         writes = [each["replica writes"] for each in row.rounds.get("curve", ())]
         add("Replica writes per byte", row, writes, goals.MAX_DISK_WRITES, at_most=True)
-    for other, goal in ("curve-no-tls", goals.MIN_SHARE_WITH_TLS), ("cephfs", 1), ("gluster", 1):
+    for other, goal in ("curve-cleartext", goals.MIN_SHARE_WITH_TLS), ("cephfs", 1), ("gluster", 1):
         for row in (row for row in rows if row.step.is_large):
             add(f"Rate relative to {other}", row, row.ratios(other), goal)
     for row in rows:

@@ -30,7 +30,7 @@ NO_LOSS = 0.95
 MAX_DISK_WRITES = 3.5
 """The bytes that all replicas together may write to disk for each byte of new data."""
 MIN_SHARE_WITH_TLS = 0.7
-"""The rate of large reads and writes with TLS, as a fraction of their rate without it."""
+"""The rate of large reads and writes in the TLS mode Encrypt, as a fraction of their rate in AuthenticateOnly."""
 MIN_LARGE_SHARE_ENCRYPTED = 0.7
 MIN_SMALL_SHARE_ENCRYPTED = 0.6
 """The rates of an encrypted file system for large and for small requests, as fractions of those of a plain one."""

@@ -1,10 +1,11 @@
-"""Measure the request rate and CPU cost of the data-plane protocol, with and without TLS.
+"""Measure the request rate and CPU cost of the data-plane protocol, in both TLS modes and without TLS.
 
     python -m bench.micro.wire [--seconds 0.5] [--rounds 3] [--requests MiB] [--json FILE]
 
 The client and the server are two processes that communicate over loopback TCP. An echo server moves the same bytes on
 the same event loop without framing, checks or a future per request, so its difference to `plain` is the protocol's own
-cost. `loop TLS` is the protocol on the event loop's own TLS layer, which shows what `wire.tls_transport` saves.
+cost. `cleartext` has the TLS mode AuthenticateOnly, and `TLS` has the mode Encrypt. `loop TLS` is the protocol on the
+event loop's own TLS layer, which shows what `wire.tls_transport` saves.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ from unittest.mock import patch
 import uvloop
 
 from bench.harness import output
+from curve_storage.playground.certificate import issue_certificate
 from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.tls_mode import TlsMode, write_mode
 from curve_storage.system.buffers import BufferPool
 from curve_storage.units import KiB, MiB
 from curve_storage.wire import tls_transport
@@ -36,10 +39,9 @@ from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.tls import SERVER_NAME, TlsContexts
-from testkit.playground.cluster import issue_certificate
 
 META = bytes(64)
-VARIANTS = ("echo", "plain", "TLS", "loop TLS")
+VARIANTS = ("echo", "plain", "cleartext", "TLS", "loop TLS")
 # Each job is (name, message type, request payload bytes, reply payload bytes, requests in flight).
 JOBS = (
     ("ping 64 B", MessageType.CHUNK_INFO, 0, 0, 1),
@@ -220,7 +222,8 @@ def figures(count: int, elapsed: float, client: float, server: float) -> dict[st
 
 def measure(variant: str, job: tuple[Any, ...], seconds: float, certificate: TlsFiles) -> dict[str, float]:
     _name, _kind, size, reply, _depth = job
-    tls = certificate if "TLS" in variant else None
+    tls = None if variant in ("echo", "plain") else certificate
+    write_mode(certificate, TlsMode.AUTHENTICATE_ONLY if variant == "cleartext" else TlsMode.ENCRYPT)
     on_loop = patch.multiple(tls_transport, connect=connect_on_loop, accept=accept_on_loop)
     with on_loop if variant == "loop TLS" else nullcontext():
         if variant == "echo":
@@ -260,7 +263,7 @@ def main() -> None:
             costs = (f"{each['client_us'] + each['server_us']:,.1f}" for each in medians)
             table.add_row(job[0], str(job[-1]), *rates, *costs)
             results.append({"request": job[0], "depth": job[-1], **dict(zip(VARIANTS, medians, strict=True))})
-    output.console(160).print(table, "The CPU time is that of the client and the server together, for one request.")
+    output.console(200).print(table, "The CPU time is that of the client and the server together, for one request.")
     if options.json:
         output.write(options.json, results)
 

@@ -16,17 +16,13 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
 
-from curve_operator.pki import authority
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
-from curve_storage.rpc.caller_identity import ADMINISTRATOR
-from curve_storage.startup.config import TlsFiles
-from curve_storage.wire.tls import SERVER_NAME
+from curve_storage.startup.tls_mode import TlsMode
 from testkit.playground import proc_stats
 
 PREFIX = "curve-bench-"
@@ -108,18 +104,6 @@ def passes(size: int, log_size: int = LOG_SIZE) -> int:
     return -(-log_size // size)
 
 
-def issue_certificate(directory: Path) -> TlsFiles:
-    """Create a CA as the operator does, and write one certificate for all daemons and clients to `directory`."""
-    now = datetime.now(UTC)
-    issuer = authority.new_authority("bench", now)
-    pair = authority.issue(issuer, "bench", [SERVER_NAME, ADMINISTRATOR.uri], now)
-    files = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
-    directory.mkdir(parents=True, exist_ok=True)
-    for path, content in ((files.ca, issuer.bundle()), (files.cert, pair.cert), (files.key, pair.key)):
-        path.write_bytes(content)
-    return files
-
-
 class BenchmarkCluster:
     """A running playground cluster, as yielded by `benchmark_cluster`."""
 
@@ -197,20 +181,20 @@ def benchmark_cluster(
     metaservers: int = 0,
     local_pools: tuple[str, ...] = (),
     log_size: int = LOG_SIZE,
-    tls: bool = True,
+    tls: TlsMode = TlsMode.ENCRYPT,
     environment: Mapping[str, str] | None = None,
     suffix: str = "",
 ) -> Iterator[BenchmarkCluster]:
     """Run a healthy three-chunkserver cluster in `directory`/playground`suffix` for the duration of the block.
 
-    Like a cluster on Kubernetes, it uses tokens and, by default, mutual TLS. `environment` has additional variables
+    Like a cluster on Kubernetes, it uses tokens and mutual TLS. `environment` has additional variables
     for the daemons and the CLI, such as a PYTHONPATH with the packages of another commit.
     """
     playground = _PlaygroundOfAnyCommit(directory / f"playground{suffix}", report, environment)
     options = PlaygroundOptions(
         disk_size=disk_size,
         log_size=log_size,
-        tls=issue_certificate(directory / f"tls{suffix}") if tls else None,
+        tls=tls,
         volumehost=volumehost,
         sparse=sparse,
         backup_store=backup_store,

@@ -27,6 +27,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument
 from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
 from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
+from curve_storage.playground.certificate import issue_certificate
 from curve_storage.playground.detach import detach_all
 from curve_storage.playground.layout import (
     DEFAULT_DISK_SIZE,
@@ -52,14 +53,16 @@ from curve_storage.playground.processes import (
 from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.volumehost_client import volume_host_stub
-from curve_storage.startup.config import TlsFiles
 from curve_storage.startup.programs import check_server_extra
+from curve_storage.startup.tls_mode import TlsMode, write_mode
 from curve_storage.units import GiB, format_size
 
 POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
-_OWN_NAME = re.compile(r"client\.yaml|keyring\.json|config|demo|etcd|logs|objects|volumehost|(chunk|meta)server[0-9]+")
+_OWN_NAME = re.compile(
+    r"client\.yaml|keyring\.json|config|demo|etcd|logs|objects|tls|volumehost|(chunk|meta)server[0-9]+"
+)
 """The names that a playground creates in its directory, apart from its state and lock files."""
 
 Progress = Callable[[str], None]
@@ -83,7 +86,7 @@ class PlaygroundOptions:
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
         fs_worker: Settings of the maintenance worker. They apply from its next start.
-        tls: A server certificate with the administrator role, which all daemons and clients of a new playground use.
+        tls: The TLS mode, which can change while the playground runs. One that is created without it has no TLS.
     """
 
     chunkservers: int | None = None
@@ -100,7 +103,7 @@ class PlaygroundOptions:
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
     fs_worker: Mapping[str, int | float | str] | None = None
-    tls: TlsFiles | None = None
+    tls: TlsMode | None = None
 
 
 @dataclass(frozen=True)
@@ -270,7 +273,6 @@ class Playground:
                 sparse=options.sparse,
                 volumehost=options.volumehost is not False,
                 places=places,
-                tls=options.tls.model_dump(mode="json") if options.tls else {},
             )
             self._check_space(known)
         else:
@@ -287,6 +289,7 @@ class Playground:
 
     def _prepare(self, options: PlaygroundOptions) -> PlaygroundLayout:
         """Write the state and the configuration files, and stop the daemons that must restart for new settings."""
+        is_new = not self.exists
         known = self._load_or_create_state(options)
         store = _prepare_backup_store(options.backup_store) if options.backup_store else known.backup_store
         keys = known.encryption_keys
@@ -309,6 +312,11 @@ class Playground:
             raise InvalidArgument(
                 "the path is too long for Unix sockets", where=str(self.directory), todo="Choose a shorter --dir"
             )
+        if options.tls is not None:
+            if is_new:
+                known.tls = issue_certificate(self.directory.absolute() / "tls").model_dump(mode="json")
+            assert layout.tls is not None
+            write_mode(layout.tls, options.tls)
         running = [name for name in known.processes if is_alive(known.identity(name))]
         if not running:
             self._stop_orphans(known)
@@ -332,6 +340,12 @@ class Playground:
             raise FailedPrecondition(
                 f"this playground's chunkservers have {format_size(known.disk_size)}, not "
                 f"{format_size(options.disk_size)}",
+                where=str(self.directory),
+                todo="Run `curve playground down --delete` first, or choose another --dir",
+            )
+        if options.tls is not None and not known.tls:
+            raise FailedPrecondition(
+                "cannot set the TLS mode: this playground was created without TLS",
                 where=str(self.directory),
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )

@@ -53,6 +53,7 @@ from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import ChannelPool, split_address
+from curve_storage.wire.cleartext import count_accepted
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.token import Keyring, TokenVerifier
@@ -123,7 +124,7 @@ class ReplicaDaemon:
         self.closing.callback(os.close, lock)
         self.identity = identity_file.load(config.data)
         http_host, http_port = split_address(config.http)
-        credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring)
+        credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring, count_cleartext=count_accepted)
         http = HttpEndpoint(
             http_host, http_port, metrics.registry(), self._health, self._readiness, credentials=credentials
         )

@@ -1,6 +1,7 @@
 """Report which certificates and token keys a process uses, without revealing any secret.
 
 When the operator replaces a cluster's credentials, it takes the next step only after every pod has reported the last.
+It follows a change of the TLS mode in the same way.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import msgspec
 
 from curve_storage.errors import ConfigError
 from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.tls_mode import read_mode
 
 PATH = "/credentials"
 SETTLE_SECONDS = 4.0
@@ -26,10 +28,14 @@ class CredentialReport(msgspec.Struct):
     Attributes:
         digests: The `digest` of each trust bundle, certificate and token keyring that is in effect.
         certificates: The certificates among them, in PEM format.
+        tls_mode: The TLS mode that is in effect, or "" if it has only just changed.
+        cleartext_connections: The number of unencrypted connections that the process has open as a server.
     """
 
     digests: list[str] = []
     certificates: list[str] = []
+    tls_mode: str = ""
+    cleartext_connections: int = 0
 
 
 def digest(content: bytes) -> str:
@@ -40,9 +46,10 @@ class CredentialFiles:
     """The files with the credentials of a process.
 
     Args:
-        identities: Returns the TLS files of the process, with None for those that it does not have. It raises
-            ConfigError while the process has no configuration.
+        identities: Returns the TLS files of the process, with None for those that it does not have. Those for data
+            connections come first. It raises ConfigError while the process has no configuration.
         keyring: The file with the token keys.
+        count_cleartext: Returns the number of unencrypted connections, if the process is a data-plane server.
     """
 
     def __init__(
@@ -50,18 +57,20 @@ class CredentialFiles:
         identities: Callable[[], Sequence[TlsFiles | None]],
         *,
         keyring: Path | None = None,
+        count_cleartext: Callable[[], int] = lambda: 0,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._identities = identities
         self._keyrings = [] if keyring is None else [keyring]
+        self._count_cleartext = count_cleartext
         self._monotonic = monotonic
         self._first_seen: dict[str, float] = {}
-        """When a report first found each of the current contents, by its digest."""
+        """When a report first found each of the current contents, by its digest, and the current mode."""
 
     def report(self) -> CredentialReport:
         """Return the files that an earlier call has found with the same content, at least SETTLE_SECONDS ago."""
         now = self._monotonic()
-        report = CredentialReport()
+        report = CredentialReport(cleartext_connections=self._count_cleartext())
         try:
             identities = [each for each in self._identities() if each is not None]
         except ConfigError:
@@ -80,6 +89,11 @@ class CredentialFiles:
             report.digests.append(found)
             if path in certificates:
                 report.certificates.append(_first_certificate(content))
+        if identities:
+            mode = read_mode(identities[0]).value
+            first_seen[mode] = self._first_seen.get(mode, now)
+            if now - first_seen[mode] >= SETTLE_SECONDS:
+                report.tls_mode = mode
         self._first_seen = first_seen
         return report
 

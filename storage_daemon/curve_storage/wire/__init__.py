@@ -10,6 +10,7 @@ parameters, and a payload.
 - `server` and `metrics`: the server side, with authorization and admission control.
 - `token`, `tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
 - `tls_transport`: TLS connections.
+- `cleartext`: connections that continue unencrypted after their TLS handshake.
 
 Message type numbers, status numbers and field layouts are part of the protocol between versions and must not change.
 """

@@ -25,6 +25,7 @@ from curve_storage.startup.config import TlsFiles
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import tls_transport
+from curve_storage.wire.cleartext import encrypt_hello
 from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.frame import ONEWAY, Buffer
 from curve_storage.wire.messages import MessageType
@@ -344,7 +345,8 @@ class Channel:
         """Present a token. The server handles frames in order, so there is no need to wait for its reply."""
         self._sent_token = token
         self._ids += 1
-        link.send(_HELLO, 0, 0, self._ids, _encode({"token": token, "client": self._client}), b"")
+        meta = encrypt_hello(link.transport, _encode({"token": token, "client": self._client}))
+        link.send(_HELLO, 0, 0, self._ids, meta, b"")
 
     def _attempt_failed(self, error: CurveError, link: _Link) -> None:
         if link.transport is not None:

@@ -22,7 +22,8 @@ OTHER_SERVICES: Final = 64
 class MessageType(IntEnum):
     """The types of data-plane requests. The comment on each describes its parameters (meta), payload and reply."""
 
-    # msgpack {token, client}. It must precede every request except PING.
+    # msgpack {token, client}. It must precede every request except PING. No other message may carry a credential,
+    # because only this one is encrypted in every TLS mode (see `wire.cleartext`).
     HELLO = 1
     PING = 2
 

@@ -10,9 +10,13 @@ from typing import Protocol
 
 from curve_storage.telemetry import metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
+from curve_storage.wire import cleartext
 from curve_storage.wire.messages import MessageType
 
 _CONNECTIONS = scraped.gauge("curve_wire_server_connections", "Open data connections")
+_CLEARTEXT = scraped.gauge(
+    "curve_wire_server_cleartext_connections", "Open data connections that are authenticated, but not encrypted"
+)
 _INFLIGHT = scraped.gauge("curve_wire_server_inflight", "Data-plane requests in progress")
 _INFLIGHT_BYTES = scraped.gauge("curve_wire_server_inflight_bytes", "Payload of the data-plane requests in progress")
 _OVERLOADED = scraped.counter("curve_wire_server_overloaded", "Requests refused because too many were in flight")
@@ -51,6 +55,7 @@ class WireCollector(ScrapeCollector):
     def samples(self) -> Iterator[Sample]:
         servers = list(self._servers)
         yield _CONNECTIONS.sample(sum(server.connections for server in servers))
+        yield _CLEARTEXT.sample(cleartext.count_accepted())
         yield _INFLIGHT.sample(sum(server.inflight for server in servers))
         yield _INFLIGHT_BYTES.sample(sum(server.inflight_bytes for server in servers))
         yield _OVERLOADED.sample(sum(server.refused for server in servers))

@@ -47,6 +47,7 @@ from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import metrics, tls_transport
+from curve_storage.wire.cleartext import decrypt_hello
 from curve_storage.wire.connection import FrameConnection, _printable
 from curve_storage.wire.frame import KNOWN_LIMITS, ONEWAY, REPLY, Buffer, limits
 from curve_storage.wire.handshake import Hello
@@ -428,8 +429,8 @@ class ServerConnection(FrameConnection):
 
     def _hello(self, request_id: int, meta: Buffer) -> None:
         try:
-            hello = _decode_hello(meta)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+            hello = _decode_hello(decrypt_hello(self.transport, meta))
+        except (msgspec.DecodeError, ValueError):
             self.refuse(_HELLO, request_id, InvalidArgument("malformed HELLO", todo="Upgrade the client"))
             self.close()
             return

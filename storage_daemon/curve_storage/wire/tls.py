@@ -5,7 +5,7 @@ every server certificate carries the fixed DNS name SERVER_NAME, and clients ver
 
 A certificate is verified only during the handshake. When a CA leaves the trust bundle, both sides therefore close every
 connection that they established while it was trusted. Peers that are still trusted reconnect. Adding a CA or renewing a
-certificate closes nothing.
+certificate closes nothing. A change of the TLS mode (see `startup.tls_mode`) closes the connections that it may affect.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from typing import Literal, Protocol
 
 from curve_storage.errors import ConfigError
 from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.tls_mode import TlsMode, read_mode
 
 SERVER_NAME = "curve-server"
 TRUST_CHECK_SECONDS = 2.0
-"""The interval at which a process with open connections checks whether a CA was removed."""
+"""The interval at which a process with open connections checks whether a CA was removed or the mode has changed."""
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----")
 
 Side = Literal["server", "client"]
@@ -56,8 +57,32 @@ class LoadedTls:
         return _join(self.authorities)
 
 
+@dataclass(frozen=True)
+class Handshake:
+    """The conditions under which a connection was established.
+
+    Attributes:
+        authorities: The CAs that were trusted.
+        offered_cleartext: Whether this end was willing to continue without encryption.
+        is_cleartext: Whether both ends were.
+    """
+
+    authorities: frozenset[bytes]
+    offered_cleartext: bool = False
+    is_cleartext: bool = False
+
+    def is_outdated(self, trusted: frozenset[bytes], *, permits_cleartext: bool) -> bool:
+        """Return whether the connection must end, so that the peers establish a new one under the current rules."""
+        if not self.authorities <= trusted:
+            return True
+        if permits_cleartext:
+            # If only the peer has refused, it closes the connection when its own mode changes.
+            return not self.offered_cleartext
+        return self.is_cleartext
+
+
 class Connection(Protocol):
-    """An established TLS connection."""
+    """A connection that has completed a TLS handshake."""
 
     def abort(self) -> None: ...
 
@@ -73,8 +98,7 @@ class TlsContexts:
         self._side: Side = side
         self._stamps = tls_stamp(files)
         self._loaded = _load(files, side)
-        self._connections: dict[Connection, frozenset[bytes]] = {}
-        """The CAs that were trusted during the handshake of each open connection."""
+        self._connections: dict[Connection, Handshake] = {}
         self._trust_check: asyncio.TimerHandle | None = None
 
     def loaded(self) -> LoadedTls:
@@ -90,9 +114,13 @@ class TlsContexts:
         """Return the context for the next connection."""
         return self.loaded().context
 
-    def watch(self, connection: Connection, authorities: frozenset[bytes]) -> None:
-        """Abort a connection when one of `authorities` is no longer trusted, unless `forget` is called first."""
-        self._connections[connection] = authorities
+    def permits_cleartext(self) -> bool:
+        """Return whether the current TLS mode lets data connections continue without encryption."""
+        return read_mode(self._files) is TlsMode.AUTHENTICATE_ONLY
+
+    def watch(self, connection: Connection, handshake: Handshake) -> None:
+        """Abort a connection when its handshake becomes outdated, unless `forget` is called first."""
+        self._connections[connection] = handshake
         if self._trust_check is None:
             self._trust_check = asyncio.get_running_loop().call_later(TRUST_CHECK_SECONDS, self._check_trust)
 
@@ -105,8 +133,9 @@ class TlsContexts:
     def _check_trust(self) -> None:
         self._trust_check = asyncio.get_running_loop().call_later(TRUST_CHECK_SECONDS, self._check_trust)
         trusted = self.loaded().authorities
-        for connection, authorities in list(self._connections.items()):
-            if not authorities <= trusted:
+        permits_cleartext = self.permits_cleartext()
+        for connection, handshake in list(self._connections.items()):
+            if handshake.is_outdated(trusted, permits_cleartext=permits_cleartext):
                 connection.abort()
 
     def listening(self) -> ssl.SSLContext:

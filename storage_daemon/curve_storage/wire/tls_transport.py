@@ -6,7 +6,8 @@ its public interface. The public functions cannot be used, because they poll the
 miss a reset that arrives together with data, so the connection would stay open forever.
 
 The layers of a connection are, from top to bottom: the data-plane protocol, `_TlsTransport`, aiofastnet's transport
-(`_inner`), and the event loop's transport for the socket.
+(`_inner`), and the event loop's transport for the socket. If both ends choose so in the handshake, the module
+`cleartext` replaces the two in the middle.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -23,8 +26,9 @@ from aiofastnet.ssl_transport import SSLTransport_Transport
 
 from curve_storage.system.listener import HANDSHAKE_TIMEOUT
 from curve_storage.units import KiB
+from curve_storage.wire import cleartext
 from curve_storage.wire.frame import Buffer
-from curve_storage.wire.tls import SERVER_NAME, TlsContexts
+from curve_storage.wire.tls import SERVER_NAME, Handshake, TlsContexts
 
 _BUFFER_SIZE: Final = 8 * (16 * KiB + 64)
 """The size of a connection's buffer for encrypted data in each direction: eight TLS records."""
@@ -39,12 +43,10 @@ class _TlsTransport(asyncio.BufferedProtocol):
     references instead, as the event loop does without TLS, and passes the data on in slices while the socket takes it.
     """
 
-    def __init__(
-        self, protocol: asyncio.BufferedProtocol, contexts: TlsContexts, authorities: frozenset[bytes]
-    ) -> None:
+    def __init__(self, protocol: asyncio.BufferedProtocol, contexts: TlsContexts, handshake: Handshake) -> None:
         self._protocol = protocol
         self._contexts = contexts
-        self._authorities = authorities
+        self._handshake = handshake
         self._inner: Any = None
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
@@ -61,9 +63,7 @@ class _TlsTransport(asyncio.BufferedProtocol):
         self._inner = transport
         # With this limit, aiofastnet calls `pause_writing` as soon as the socket leaves any data untaken.
         self._inner.set_write_buffer_limits(high=0)
-        # The peer was verified against these certificate authorities. Have the connection aborted if one of them is no
-        # longer trusted.
-        self._contexts.watch(self, self._authorities)
+        self._contexts.watch(self, self._handshake)
         self._protocol.connection_made(cast(asyncio.Transport, self))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -147,6 +147,39 @@ class _TlsTransport(asyncio.BufferedProtocol):
             self._protocol.resume_writing()
 
 
+class _Negotiation(asyncio.BufferedProtocol):
+    """The protocol of aiofastnet's transport until the handshake ends, when it installs its successor.
+
+    Attributes:
+        switch: What remains to be run if both ends have chosen cleartext.
+    """
+
+    def __init__(self, protocol: asyncio.BufferedProtocol, contexts: TlsContexts) -> None:
+        self._protocol = protocol
+        self._contexts = contexts
+        self._handshake = Handshake(frozenset())
+        self.switch: cleartext.Switch | None = None
+
+    def begin(self) -> ssl.SSLContext:
+        """Return the context for the handshake, which offers cleartext if the current mode permits it."""
+        loaded = self._contexts.loaded()
+        offers_cleartext = self._contexts.permits_cleartext()
+        self._handshake = Handshake(loaded.authorities, offers_cleartext)
+        # On a server, this also affects handshakes that have begun. `Switch` therefore checks the mode again.
+        loaded.context.set_alpn_protocols([cleartext.PROTOCOL] if offers_cleartext else [])
+        return loaded.context
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        secure = cast(asyncio.Transport, transport)
+        if secure.get_extra_info("ssl_object").selected_alpn_protocol() == cleartext.PROTOCOL:
+            handshake = replace(self._handshake, offered_cleartext=True, is_cleartext=True)
+            self.switch = cleartext.Switch(secure, self._contexts, handshake)
+        else:
+            successor = _TlsTransport(self._protocol, self._contexts, self._handshake)
+            secure.set_protocol(successor)
+            successor.connection_made(secure)
+
+
 async def connect(protocol: asyncio.BufferedProtocol, host: str, port: int, contexts: TlsContexts) -> None:
     """Connect a protocol to a server and verify the server's certificate. Raises OSError, which includes SSLError."""
     connect_socket = partial(asyncio.get_running_loop().create_connection, host=host, port=port)
@@ -170,13 +203,13 @@ async def _handshake(
     """Run TLS over a transport of the event loop. `server_name` is the name to verify, or None on the server's side."""
     loop = asyncio.get_running_loop()
     done = loop.create_future()
+    negotiation = _Negotiation(protocol, contexts)
 
     def create_layer() -> Any:
-        loaded = contexts.loaded()
         return SSLTransport_Transport(
             loop,
-            _TlsTransport(protocol, contexts, loaded.authorities),
-            loaded.context,
+            negotiation,
+            negotiation.begin(),
             server_side=server_name is None,
             server_hostname=server_name,
             ssl_handshake_timeout=HANDSHAKE_TIMEOUT,
@@ -190,6 +223,10 @@ async def _handshake(
     try:
         transport, _ = await connect_socket(create_layer)
         await done
+        if (switch := negotiation.switch) is not None:
+            run = switch.run_as_server if server_name is None else switch.run_as_client
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT):
+                await run(transport, protocol)
     except BaseException:
         # Nobody will retrieve a later error.
         done.cancel()

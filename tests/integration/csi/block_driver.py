@@ -20,8 +20,8 @@ from curve_csi.proto import csi_pb2_grpc
 from curve_storage.crypto import keyring
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.layout import NODE, PlaygroundLayout
+from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import GiB
-from testkit.playground.cluster import issue_certificate
 from tests.integration.volumehost.conftest import until
 
 MOUNTED = {"mount": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
@@ -117,7 +117,7 @@ def running(directory: Path, local_pools: tuple[str, ...] = ()) -> Iterator[Bloc
     (bucket := directory / "bucket").mkdir()
     options = PlaygroundOptions(
         chunkservers=1, disk_size=24 * GiB, sparse=True, backup_store=str(bucket), encryption_keys=keys,
-        tls=issue_certificate(directory), local_pools=local_pools,
+        tls=TlsMode.ENCRYPT, local_pools=local_pools,
     )  # fmt: skip
     playground = Playground(directory / "pg", print)
     with ExitStack() as stack:

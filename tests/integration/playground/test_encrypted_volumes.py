@@ -31,8 +31,8 @@ from curve_storage.crypto import keyring
 from curve_storage.errors import FailedPrecondition
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
 from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import GiB
-from testkit.playground.cluster import issue_certificate
 from tests.integration.playground.backup_harness import until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600), pytest.mark.slow]
@@ -139,7 +139,7 @@ def playground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]
     (keys := outside / "keys.json").write_text(keyring.with_new_key(None, os.urandom(32)).encode())
     found = Playground(tmp_path_factory.mktemp("pg"), print)
     try:
-        asyncio.run(found.up(replace(OPTIONS, encryption_keys=keys, tls=issue_certificate(outside)), timeout=180))
+        asyncio.run(found.up(replace(OPTIONS, encryption_keys=keys, tls=TlsMode.ENCRYPT), timeout=180))
         yield found
     finally:
         assert not asyncio.run(found.down(delete=True))

@@ -12,9 +12,9 @@ from rich.console import Console
 from bench import side_by_side
 from bench.harness import two_mount_jobs
 from bench.harness.steps import Meter, Step
+from curve_storage.playground.certificate import issue_certificate
 from curve_storage.playground.layout import PlaygroundLayout, choose_ports
 from curve_storage.playground.state import PlaygroundState
-from testkit.playground.cluster import issue_certificate
 
 
 def verdicts(step: Step, **rounds: list[dict[str, float]]) -> list[list[str]]:
@@ -30,7 +30,7 @@ def rates(*values: float) -> list[dict[str, float]]:
 
 def test_goals_use_the_median_of_the_ratios_within_each_round() -> None:
     step = Step("1 MiB writes", 1, print, goal=2.0, writes_new_data=True)
-    found = verdicts(step, curve=rates(200, 30, 90), baseline=rates(100, 10, 90), curve_no_tls=rates(400, 40, 150))
+    found = verdicts(step, curve=rates(200, 30, 90), baseline=rates(100, 10, 90), curve_cleartext=rates(400, 40, 150))
     assert found == [["2.00", "met"], ["3.60", "MISSED"], ["0.60", "MISSED"]]
 
 

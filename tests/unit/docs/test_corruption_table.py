@@ -63,6 +63,7 @@ NOTHING_TO_LOSE = {
     "curve_storage/fuse/mount.py": "a setting of the kernel",
     "curve_kubectl/probe.py": "temporary files for measurements",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
+    "curve_storage/startup/tls_mode.py": "a setting; if it is damaged, connections are encrypted",
     "curve_operator/clients/mds.py": "certificates, from the API server at each start",
 }
 

@@ -24,6 +24,7 @@ from curve_storage.rpc import server_tls
 from curve_storage.rpc.channel import read_credentials, tcp_channel
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.tls_mode import TlsMode, write_mode
 from curve_storage.telemetry.credentials import SETTLE_SECONDS, CredentialFiles, digest
 from curve_storage.wire import server as server_module
 from curve_storage.wire import tls
@@ -69,9 +70,12 @@ class Rotation:
         temporary.replace(files.ca)
 
 
-@pytest.fixture
-def rotation(tmp_path: Path) -> Rotation:
-    return Rotation(tmp_path)
+@pytest.fixture(params=TlsMode)
+def rotation(tmp_path: Path, request: pytest.FixtureRequest) -> Rotation:
+    made = Rotation(tmp_path)
+    write_mode(made.server, request.param)
+    write_mode(made.client, request.param)
+    return made
 
 
 @pytest.fixture
@@ -207,12 +211,14 @@ async def test_tls_session_cannot_be_resumed_after_its_ca_is_removed(
 
 
 @pytest.mark.parametrize("new_id", ["k1", "k2"])
-async def test_connection_ends_when_its_token_key_is_removed(tmp_path: Path, connect: Connect, new_id: str) -> None:
+async def test_connection_ends_when_its_token_key_is_removed(
+    tmp_path: Path, rotation: Rotation, connect: Connect, new_id: str
+) -> None:
     path = tmp_path / "keyring.json"
     leaked = Keyring.generate()
     leaked.save(path)
-    server = Server(verifier=TokenVerifier(Keyring.load(path)))
-    channel = await connect(server, cluster_token(leaked, time.time() + 3600), None)
+    server = Server(verifier=TokenVerifier(Keyring.load(path)), tls=rotation.server)
+    channel = await connect(server, cluster_token(leaked, time.time() + 3600), rotation.client)
     Keyring("k7", {**leaked.keys, "k7": os.urandom(32)}).save(path)
     await assert_stays_connected(channel)
     Keyring(new_id, {new_id: os.urandom(32)}).save(path)
@@ -297,3 +303,15 @@ def test_report_names_a_file_only_once_it_has_taken_effect_and_reveals_no_key(ro
     report = reporter.report()
     assert digest(files.ca.read_bytes()) in report.digests
     assert "PRIVATE" not in "".join(report.certificates)
+
+
+def test_report_names_a_tls_mode_only_once_it_has_taken_effect(tmp_path: Path) -> None:
+    clock = ManualClock()
+    files = Authority().issue(tmp_path, "server")
+    reporter = CredentialFiles(lambda: [files], count_cleartext=lambda: 3, monotonic=clock.monotonic)
+    for mode in (TlsMode.ENCRYPT, TlsMode.AUTHENTICATE_ONLY, TlsMode.ENCRYPT):
+        write_mode(files, mode)
+        assert reporter.report().tls_mode == ""
+        clock.advance(SETTLE_SECONDS)
+        assert reporter.report().tls_mode == mode
+    assert reporter.report().cleartext_connections == 3

@@ -23,6 +23,7 @@ from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.demo import run_demo
 from curve_storage.playground.layout import PlaygroundLayout
+from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import MiB, format_size, parse_size
 
 MIN_USEFUL_DISK_SIZE = 1152 * MiB
@@ -115,6 +116,14 @@ def up(
         Path | None,
         typer.Option(metavar="FILE", help="Keyring for encryption at rest; see `curve key generate`."),
     ] = None,
+    tls: Annotated[
+        TlsMode | None,
+        typer.Option(
+            metavar="MODE",
+            help="Use TLS in this mode, Encrypt or AuthenticateOnly. Repeat the command to change the mode. "
+            "A playground that is created without this option has no TLS.",
+        ),
+    ] = None,
     timeout: Annotated[float, typer.Option(help="Seconds to wait for the cluster to become healthy.")] = 90.0,
 ) -> None:
     """Start a local cluster (etcd, three MDSs, chunkservers and the other daemons) and wait until it is healthy.
@@ -130,6 +139,7 @@ def up(
         snapshotclone=True,
         backup_store=backups,
         encryption_keys=encryption_keys,
+        tls=tls,
     )
     playground, steps = _playground(directory)
     try:

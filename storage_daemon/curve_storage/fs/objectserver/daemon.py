@@ -31,6 +31,7 @@ from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.units import MiB
 from curve_storage.wire.channel import split_address
+from curve_storage.wire.cleartext import count_accepted
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import Keyring, TokenVerifier
 
@@ -101,7 +102,7 @@ class ObjectServer:
         host, port = split_address(config.http)
         # A restart does not help against the outage of a volume's cluster, so only a directory can fail liveness.
         liveness = disk.health_problem if disk is not None else lambda: None
-        credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring)
+        credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring, count_cleartext=count_accepted)
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness, credentials=credentials)
         await http.start()
         self._closing.push_async_callback(http.stop)
