@@ -13,7 +13,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import dump, fsck
 from curve_storage.fs.maintenance import orphans, policy, tiering
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metadata.ops import write_budgets
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.snapshots import tree_reader
 from curve_storage.fs.worker import chunk_scanner, maintainer
@@ -56,11 +56,11 @@ def _temporary_store() -> Iterator[KvStore]:
 def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     """Scale the limits of maintenance down to the small files of a run, and fail it if a worker finds a problem."""
     rng = random.Random(f"maintenance {world.seed}")
-    inline_limit = rng.choice((0, 200 * KiB, space.MAX_DIRECTORY_INLINE_BYTES))
-    for module in (space, chunk_scanner):
+    inline_limit = rng.choice((0, 200 * KiB, write_budgets.MAX_DIRECTORY_INLINE_BYTES))
+    for module in (write_budgets, chunk_scanner):
         patch.setattr(module, "MAX_DIRECTORY_INLINE_BYTES", inline_limit)
     patch.setattr(tiering, "MIN_FILE_BYTES", 1)
-    patch.setattr(space, "_MIN_ALLOWANCE", 32 * KiB)
+    patch.setattr(write_budgets, "_MIN_ALLOWANCE", 32 * KiB)
     patch.setattr(policy, "_USUAL_WINDOW", rng.choice((4, policy._USUAL_WINDOW)))
     patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", rng.choice((8 * KiB, policy._BYTES_PER_REMOVED_SLICE)))
     patch.setattr(maintainer, "SESSION_TTL", _ORPHAN_INTERVAL)
@@ -71,7 +71,7 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
         fsck.FilesystemCheck, "_add_problem", lambda _, problem: world.fail(f"the file system check finds {problem}")
     )
     patch.setattr(orphans._Scan, "_add_problem", lambda _, what: world.fail(f"the orphan scan finds that {what}"))
-    write_budget = space.write_budget
+    write_budget = write_budgets.write_budget
     collect = orphans.collect
 
     async def count_orphans(session: MaintenanceSession) -> orphans.OrphanReport:
@@ -89,4 +89,4 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
         return reply
 
     patch.setattr(orphans, "collect", count_orphans)
-    patch.setattr(space, "write_budget", count_throttling)
+    patch.setattr(write_budgets, "write_budget", count_throttling)

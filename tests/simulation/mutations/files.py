@@ -21,7 +21,7 @@ from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease
 from curve_storage.fs.metadata import keys, partition, queries, sessions
-from curve_storage.fs.metadata.ops import attributes, leases, locks, read_leases, slices
+from curve_storage.fs.metadata.ops import attributes, content, leases, locks, preallocation, read_leases, slices
 from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictError, Partition
 from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
@@ -281,7 +281,8 @@ def xattrs_are_not_charged(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A write into preallocated space is charged to the quota again", FILES, "quotas")
 def preallocated_writes_are_charged(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(slices, "overlap", lambda *_: 0)
+    for module in (slices, preallocation):
+        patch.setattr(module, "overlap", lambda *_: 0)
 
 
 @mutation("Removing an open file frees its quota", FILES, "quotas")
@@ -303,7 +304,7 @@ def leases_exceed_the_quota(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A write that the quota refuses is reported as stored", FILES, "quotas")
 def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
-    original = slices.write
+    original = content.write
 
     def write(state: Partition, wanted: Write) -> Any:
         tree = state.get_quota_dir(state.inode(wanted.ino).quota_dir) if type(state) is Partition else None
@@ -311,7 +312,7 @@ def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
             wanted = replace(wanted, slices=[])
         return original(state, wanted)
 
-    patch.setattr(slices, "write", write)
+    patch.setattr(content, "write", write)
 
 
 @mutation("The release of a mount does not end its session at the metaservers", FILES, "quotas")

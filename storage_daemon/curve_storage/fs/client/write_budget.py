@@ -1,7 +1,7 @@
 """Slow down the writers of a quota directory that produces garbage faster than the maintenance worker frees it.
 
 A mount asks the metaserver how many bytes it may write, and asks again when it has used them. Writes wait here before
-they are acknowledged, so refusing one loses no data. `fs.metadata.ops.space` calculates the budget.
+they are acknowledged, so refusing one loses no data. `fs.metadata.ops.write_budgets` calculates the budget.
 
 *Garbage* here means overwritten and deleted data that still occupies the object store.
 

@@ -34,6 +34,7 @@ from curve_storage.fs.metadata import dump_import, keys, sessions
 from curve_storage.fs.metadata.keys import KeyRange
 from curve_storage.fs.metadata.ops import (
     compaction,
+    content,
     directories,
     gc,
     journaled,
@@ -44,12 +45,13 @@ from curve_storage.fs.metadata.ops import (
     referrals,
     reservations,
     restores,
-    slices,
     snapshot_catalog,
     snapshot_pages,
-    space,
+    store_shortage,
+    store_space,
     stores,
     trash,
+    unlinked_inodes,
 )
 from curve_storage.fs.metadata.partition import (
     BYPASS_NO_LEASES,
@@ -299,7 +301,7 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
         case RemoveReferral():
             return referrals.remove(partition, command)
         case ReportPartitions():
-            return space.report_partitions(partition, command)
+            return store_space.report_partitions(partition, command)
         case EvictSession():
             session = sessions.load(partition, command.session)
             reply = _end_session(partition, session, command.session)
@@ -312,7 +314,7 @@ def _execute_admin_command(partition: Partition, command: Command) -> Reply:
             partition.put(keys.KEY_RECORD, max(command.record, partition.get(keys.KEY_RECORD) or b""))
             return Reply()
         case HoldGarbage():
-            return space.hold_garbage(partition, command)
+            return store_space.hold_garbage(partition, command)
         case SetTrashRetention():
             partition.state.trash_retention_ms = command.seconds * 1000
             return Reply()
@@ -348,7 +350,7 @@ def _execute_maintenance_command(
             sessions.register_maintenance(partition, session_id, command.stores_version)
             return RenewReply(stores=stores.newer_than(partition, command.stores_version))
         case ReportStore():
-            return space.report_store(partition, command)
+            return store_space.report_store(partition, command)
         case CollectGarbage():
             return gc.collect(partition, command)
         case Compact():
@@ -356,7 +358,7 @@ def _execute_maintenance_command(
         case ForgetChangedChunks():
             return compaction.forget_changed(partition, command)
         case RecordOrphanScan():
-            return space.record_orphan_scan(partition)
+            return store_space.record_orphan_scan(partition)
         case RestoreTrash():
             return trash.restore(partition, command)
         case ExpireTrash():
@@ -438,7 +440,7 @@ def _execute_mount_command(
         case CreateInode() | Write() | Remove() | SetAttributes() | Rename() | Link() | Allocate() | SetXattr():
             return journaled.apply(partition, command)
         case Append():
-            return slices.append(partition, command)
+            return content.append(partition, command)
         case ReserveQuota():
             return reservations.reserve(partition, session_id, command)
         case RecallReservations():
@@ -447,7 +449,7 @@ def _execute_mount_command(
             # If the mount has lost its lock, the file belongs to the new lock holder, who must not get this error.
             if command.errno:
                 locks.check_not_revoked(partition, command.ino, session_id)
-            return slices.set_write_error(partition, command)
+            return content.set_write_error(partition, command)
         case ReplayJournal():
             return leases.replay_journal(stored, partition, session, command)
         case AcquireLease():
@@ -475,7 +477,7 @@ def _execute_mount_command(
         case RecallLocks():
             return locks.recall(partition, command.ino, session_id)
         case RequestSpace():
-            return space.request_space(partition, session_id, command)
+            return store_shortage.request_space(partition, session_id, command)
         case RefuseGrowth():
             # The leader proposes this in place of a command for which a metaserver's disk has no room.
             fail(errno.ENOSPC)
@@ -487,15 +489,15 @@ def _execute_mount_command(
             # Keep the deleted files that the mount still has open. `peek` tests that without recalling a lease.
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:
-                    gc.retain_open(partition, partition.inode(ino), session_id)
+                    unlinked_inodes.retain_open(partition, partition.inode(ino), session_id)
             return RenewReply(overdue=session.overdue, stores=stores.newer_than(partition, command.stores_version))
         case OpenUnlinked():
             if (inode := partition.peek(command.ino)) is not None and not inode.links:
-                gc.retain_open(partition, partition.inode(command.ino), session_id)
+                unlinked_inodes.retain_open(partition, partition.inode(command.ino), session_id)
             return Reply()
         case CloseUnlinked():
             if (inode := partition.peek(command.ino)) is not None and inode.open_unlinked:
-                gc.record_close(partition, partition.inode(command.ino), session_id)
+                unlinked_inodes.record_close(partition, partition.inode(command.ino), session_id)
             return Reply()
         case EndSession():
             # This is not part of `_end_session`, which also serves evictions. An evicted mount may still be using its

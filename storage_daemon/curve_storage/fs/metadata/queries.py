@@ -20,6 +20,7 @@ from curve_storage.fs.metadata.ops import (
     attributes,
     compaction,
     directories,
+    garbage_slices,
     gc,
     locks,
     quotas,
@@ -31,9 +32,11 @@ from curve_storage.fs.metadata.ops import (
     snapshot_catalog,
     snapshot_pages,
     snapshot_space,
-    space,
+    space_reports,
+    store_space,
     stores,
     trash,
+    write_budgets,
 )
 from curve_storage.fs.metadata.partition import (
     KeyReader,
@@ -193,8 +196,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetUsage():
             return UsageReply(
                 usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage,
-                store_free=space.room(partition),
-                store_free_now=space.free_bytes(partition),
+                store_free=store_space.room(partition),
+                store_free_now=store_space.free_bytes(partition),
             )
         case DescribePartition():
             return _describe_partition(partition, query.with_trash)
@@ -214,15 +217,15 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             )
         case GetGcWork():
             return GcWorkReply(
-                garbage=gc.due_garbage(partition, early=query.early),
+                garbage=garbage_slices.find_due(partition, early=query.early),
                 inodes_due=gc.has_work(partition, query),
             )
         case GetWriteBudget():
-            return space.write_budget(partition, query.quota_dir)
+            return write_budgets.write_budget(partition, query.quota_dir)
         case GetSpace():
             # Only the first page, which has `first` 0, reports this, because its cost grows with the quota directories.
             trash_due = not query.first and bool(trash.find_due(partition, query.disk_nearly_full)[0])
-            return space.describe(partition, query, trash_due=trash_due)
+            return space_reports.describe(partition, query, trash_due=trash_due)
         case ListChangedChunks():
             return compaction.list_changed(partition, query)
         case PeekInode():
@@ -236,7 +239,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case ListUnchangedFiles():
             return stores.list_unchanged(partition, query)
         case GetDeletionBacklog():
-            return DeletionBacklogReply(backlog=gc.backlog(partition))
+            return DeletionBacklogReply(backlog=garbage_slices.backlog(partition))
         case GetSnapshot():
             return SnapshotReply(snapshot=snapshot_catalog.find(partition, query.name))
         case ListSnapshots():
@@ -257,7 +260,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
 def _describe_partition(partition: Partition, with_trash: bool) -> PartitionReply:
     state = partition.state
     return PartitionReply(
-        totals=space.totals(partition, with_trash=with_trash),
+        totals=space_reports.totals(partition, with_trash=with_trash),
         retention_seconds=state.retention_ms // 1000,
         trash_retention_seconds=state.trash_retention_ms // 1000,
         max_bytes=state.usage.max_bytes,

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from curve_storage.consensus.api import ConsensusHost, Role
 from curve_storage.errors import CurveError
-from curve_storage.fs.metadata.ops import gc
+from curve_storage.fs.metadata.ops import garbage_slices
 from curve_storage.fs.metaserver.inventory import iter_partitions
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
@@ -53,7 +53,7 @@ class DeletionBacklogCollector(ScrapeCollector):
                 if self._host.status(group).role is not Role.LEADER:
                     continue
                 for partition in iter_partitions(replica.kv_store):
-                    backlog = gc.backlog(partition)
+                    backlog = garbage_slices.backlog(partition)
                     labels = partition.filesystem, partition.number
                     yield _BACKLOG_OBJECTS.sample(backlog.objects, *labels)
                     yield _BACKLOG_BYTES.sample(backlog.size, *labels)

@@ -18,7 +18,7 @@ from typing import Final
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
-from curve_storage.fs.metadata.ops.space import NEARLY_FULL_PERCENT
+from curve_storage.fs.metadata.ops.store_space import NEARLY_FULL_PERCENT
 from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver import state_machine as machine
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine, ReplicaContext

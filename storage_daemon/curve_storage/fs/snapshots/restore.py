@@ -33,7 +33,7 @@ from curve_storage.errors import (
 from curve_storage.fs.admin import partitions, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.metadata.ops.space import small_file_limit
+from curve_storage.fs.metadata.ops.write_budgets import small_file_limit
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.base import Reply, ReplyT
 from curve_storage.fs.protocol.requests.directories import Lookup

@@ -24,7 +24,7 @@ from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
 from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.metadata.ops.space import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
+from curve_storage.fs.metadata.ops.write_budgets import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
 from curve_storage.fs.protocol.requests.attributes import PeekInode
 from curve_storage.fs.protocol.requests.compaction import ChangedChunk, ForgetChangedChunks, ListChangedChunks

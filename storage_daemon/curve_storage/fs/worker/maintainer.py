@@ -37,7 +37,7 @@ from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
-from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
+from curve_storage.fs.metadata.ops.store_space import AMPLE_FREE_BYTES
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals, QuotaDirectory
 from curve_storage.fs.protocol.requests.partitions import DescribePartition
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL

@@ -12,7 +12,7 @@ from curve_storage.errors import SnapshotSpaceFull
 from curve_storage.fs.admin import paths, quotas
 from curve_storage.fs.client import write_budget
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import snapshot_pages, space, trash_shares
+from curve_storage.fs.metadata.ops import snapshot_pages, store_space, trash_shares, write_budgets
 from curve_storage.fs.metadata.partition import fail
 from curve_storage.fs.protocol.model import MAX_INT64, SpaceUsage
 from curve_storage.fs.protocol.requests.attributes import SetXattr
@@ -109,7 +109,7 @@ async def test_snapshots_of_one_claim_do_not_fill_a_store_that_is_smaller_than_i
 async def test_snapshot_is_refused_if_the_next_overwrite_would_fill_the_store(trees: Trees) -> None:
     await trees.worker.do(ReportStore(7 * BLOCK // 2, 7 * BLOCK // 2))
     assert (await snapshots_until_refused(trees))[0] == 1
-    assert space.room(trees.partitions()[0]) > BLOCK
+    assert store_space.room(trees.partitions()[0]) > BLOCK
 
 
 async def test_claim_that_fills_most_of_the_store_can_have_snapshots(trees: Trees) -> None:
@@ -309,7 +309,7 @@ async def test_metadata_of_one_file_is_charged_and_returns(trees: Trees, kind: s
 async def test_refusal_keeps_the_limit_on_small_files(
     trees: Trees, monkeypatch: pytest.MonkeyPatch, small_files: bool
 ) -> None:
-    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL + small_files)
+    monkeypatch.setattr(write_budgets, "MIN_SMALL_FILE_BYTES", SMALL + small_files)
     await trees.write("a/small", SMALL)
     await trees.write("a/file", BLOCK)
     await capture.create(trees.session, "s", "a")
@@ -479,7 +479,7 @@ async def test_small_files_that_change_while_the_snapshot_is_read_are_kept(trees
 
 
 async def test_small_files_beyond_the_limit_go_to_the_store(trees: Trees, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL)
+    monkeypatch.setattr(write_budgets, "MIN_SMALL_FILE_BYTES", SMALL)
     await trees.write("a/first", SMALL)
     trees.files = trees.world.mount(3).files  # A new mount asks for a budget at once.
     await trees.write("a/second", SMALL)
@@ -496,7 +496,7 @@ async def test_restore_of_a_backup_keeps_the_limit_on_small_files(
 ) -> None:
     for name in "xyz":
         await trees.write(f"a/{name}", SMALL)
-    monkeypatch.setattr(space, "MIN_SMALL_FILE_BYTES", SMALL)
+    monkeypatch.setattr(write_budgets, "MIN_SMALL_FILE_BYTES", SMALL)
     await trees.copy("a", "b")
     assert (await usage_of(trees, "b")).small == SMALL and list(trees.worker.objects().values()) == [SMALL, SMALL]
     assert await trees.describe("b") == await trees.describe("a")

@@ -16,7 +16,7 @@ from curve_storage.errors import PermissionDenied
 from curve_storage.fs.admin.lifecycle import MIN_RETENTION
 from curve_storage.fs.client import write_budget
 from curve_storage.fs.maintenance import garbage
-from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metadata.ops import write_budgets
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount import replies
 from curve_storage.fs.protocol import model
@@ -98,7 +98,7 @@ async def test_small_synced_writes_need_no_object_until_they_are_compacted(world
 async def test_inline_limit_holds_while_no_worker_runs(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(space, limit, 512 * KiB)
+    monkeypatch.setattr(write_budgets, limit, 512 * KiB)
     writers = [world.mount(1), world.mount(2)]
     data = os.urandom(INLINE_LIMIT)
     for writer in writers * 24:
@@ -274,7 +274,7 @@ async def test_removal_of_a_large_quota_directory_does_not_delay_its_neighbours(
 async def test_deleting_files_does_not_block_writes_to_a_store_of_unknown_size(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(space, "_UNKNOWN_STORE_ALLOWANCE", MiB // 2)
+    monkeypatch.setattr(write_budgets, "_UNKNOWN_STORE_ALLOWANCE", MiB // 2)
     await world.mount(1).write(bytes(MiB), flags=os.O_DSYNC)
     await worker.do(Remove(ROOT_INO, b"file", False, 1))
     assert (await worker.ask(GetWriteBudget(0))).bytes > 0

@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.consensus.api import Role
 from curve_storage.fs.client.data.extents import ExtentMap
-from curve_storage.fs.metadata.ops import slices
+from curve_storage.fs.metadata.ops import slices, zeroing
 from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
@@ -71,7 +71,7 @@ def test_slices_show_latest_writes_and_no_object_leaks(
     replica: Any, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slices, "MAX_SLICES_PER_STEP", 2)
-    monkeypatch.setattr(slices, "MAX_SLICES_PER_CHUNK_STEP", 3)
+    monkeypatch.setattr(zeroing, "MAX_SLICES_PER_CHUNK_STEP", 3)
     rng = random.Random(seed)
     nodes = [replica.make(name) for name in (b"a", b"b", b"c")]
     models: dict[int, list[int]] = {node: [] for node in nodes}
@@ -131,7 +131,7 @@ def test_chunk_with_many_small_slices_is_truncated_in_steps(replica: Any) -> Non
 def test_each_truncation_step_removes_bounded_number_of_slices(
     replica: Any, monkeypatch: pytest.MonkeyPatch, chunk: int
 ) -> None:
-    monkeypatch.setattr(slices, "MAX_SLICES_PER_CHUNK_STEP", 16)
+    monkeypatch.setattr(zeroing, "MAX_SLICES_PER_CHUNK_STEP", 16)
     node = replica.make(b"log")
     start = chunk * CHUNK_SIZE
     replica.do(Write(node, [record(start + n, 1, n) for n in range(128)], 1))

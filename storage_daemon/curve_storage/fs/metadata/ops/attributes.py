@@ -11,7 +11,7 @@ import os
 import stat
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import acl, slices
+from curve_storage.fs.metadata.ops import acl, content, file_charges
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, MAX_XATTR_BYTES, MAX_XATTR_SIZE, XATTR_OVERHEAD, Inode
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
@@ -27,7 +27,7 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
     partition.mark_changed(inode, request.time)
     if request.size is not None:
         inode.mtime = request.time
-        if not slices.resize(partition, inode, request.size):
+        if not content.resize(partition, inode, request.size):
             return InodeReply(errno.EINPROGRESS)
     if request.drop_setid:
         inode.mode = inode.mode_without_setid
@@ -73,7 +73,7 @@ def set_xattr(partition: Partition, request: SetXattr) -> InodeReply:
         fail(errno.ENODATA)
     before = inode.charged_bytes
     store_xattr(partition, inode, name, value)
-    slices.charge(partition, inode, before)
+    file_charges.charge(partition, inode, before)
     partition.mark_changed(inode, request.time)
     return InodeReply(inode=inode)
 

@@ -8,9 +8,9 @@ positions while listings proceed upwards, so a listing never reaches entries tha
 Partition 0 has the real root directory, and every other partition an invisible one for its own quota directories. A
 *referral* is an entry of the real root that stands for a quota directory in another partition (see `referrals`).
 
-An inode that loses its last name is not removed here, because a mount may have it open. `gc.retain` queues it instead.
+An inode that loses its last name is not removed here, because a mount may have it open. `unlinked_inodes.retain` queues it instead.
 Each name of a file counts as one file towards the quotas, and its bytes count once. A file without a name counts only
-while it is open, which `slices.charge_unlinked` records in `open_unlinked`.
+while it is open, which `file_charges.charge_unlinked` records in `open_unlinked`.
 
 A *lease* is a mount's temporary, exclusive right to change certain inodes. The mount then runs these functions on its
 own copy of them and records the requests in a *journal*, which the metaserver replays later with the same functions.
@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import attributes, gc, slices, trash_entries
+from curve_storage.fs.metadata.ops import attributes, file_charges, trash_entries, unlinked_inodes
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     INO_BITS,
@@ -111,8 +111,8 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     partition.mark_changed(inode)
     if request.name is None:
         # A temporary file is treated like a file that was unlinked while it is open.
-        slices.charge_unlinked(partition, inode)
-        gc.retain(partition, inode)
+        file_charges.charge_unlinked(partition, inode)
+        unlinked_inodes.retain(partition, inode)
     else:
         inode.links += 1
         partition.charge_quota(inode, inode.charged_bytes, 1)
@@ -140,8 +140,8 @@ def add_link(partition: Partition, inode: Inode, parent: Inode, name: bytes, tim
         fail(errno.EMLINK)
     # The file was created with O_TMPFILE, is in the trash, or another mount has just unlinked it.
     if not inode.links:
-        gc.cancel_removal(partition, inode)
-        slices.charge_unlinked(partition, inode)
+        unlinked_inodes.cancel_removal(partition, inode)
+        file_charges.charge_unlinked(partition, inode)
         # `charge_unlinked` has made sure that the file is charged exactly once, whether or not it was open. It stays
         # charged, now because it has a name.
         inode.open_unlinked = False
@@ -335,5 +335,5 @@ def _unlink(partition: Partition, inode: Inode) -> UnlinkReply:
     partition.charge_quota(inode, 0 if inode.links else -inode.charged_bytes, -1)
     if inode.links:
         return UnlinkReply()
-    gc.retain(partition, inode)
+    unlinked_inodes.retain(partition, inode)
     return UnlinkReply(unlinked=[inode.ino])

@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 from typing import Final, assert_never
 
-from curve_storage.fs.metadata.ops import attributes, directories, slices
+from curve_storage.fs.metadata.ops import attributes, content, directories
 from curve_storage.fs.metadata.partition import KeyReader, Partition, fail
 from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import Inode
@@ -72,7 +72,7 @@ def apply(partition: Partition, command: JournaledCommand) -> Reply:
         case CreateInode():
             return directories.create_inode(partition, command)
         case Write():
-            return slices.write(partition, command)
+            return content.write(partition, command)
         case Remove():
             return directories.remove(partition, command)
         case SetAttributes():
@@ -82,7 +82,7 @@ def apply(partition: Partition, command: JournaledCommand) -> Reply:
         case Link():
             return directories.link(partition, command)
         case Allocate():
-            return slices.allocate(partition, command)
+            return content.allocate(partition, command)
         case SetXattr():
             return attributes.set_xattr(partition, command)
         case ReleaseInode():

@@ -32,7 +32,7 @@ from __future__ import annotations
 import errno
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import space, successors, trash_entries
+from curve_storage.fs.metadata.ops import reclaimable, store_space, successors, trash_entries
 from curve_storage.fs.metadata.ops.trash_shares import tenant_of
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import QuotaDirectory
@@ -49,10 +49,10 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     # Subtract what the directory still reads from its deleted sources, because its quota already covers that.
     # `borrowed` also includes data of sources that still exist, in which case `inherited` comes out too low.
     reply.inherited = max(0, successors.inherited_bytes(partition, directory) - own.borrowed)
-    if (room := space.room(partition)) is not None:
+    if (room := store_space.room(partition)) is not None:
         # Adding up the space that the worker could free reads every quota directory, so it is done only if it can
         # matter. The admission check never asks for more room than twice the held bytes.
-        reply.store_room = room if 2 * reply.held <= room else room + space.recoverable_bytes(partition)
+        reply.store_room = room if 2 * reply.held <= room else room + reclaimable.recoverable_bytes(partition)
     # A directory without a size has no limit on its snapshots.
     if not directory.usage.max_bytes:
         return reply

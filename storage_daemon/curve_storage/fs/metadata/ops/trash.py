@@ -21,7 +21,14 @@ import errno
 from typing import Final
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc, quotas, space, trash_entries, trash_shares
+from curve_storage.fs.metadata.ops import (
+    directories,
+    quotas,
+    store_shortage,
+    trash_entries,
+    trash_shares,
+    unlinked_inodes,
+)
 from curve_storage.fs.metadata.partition import Partition, decode_space, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, Reply, encode
@@ -91,7 +98,7 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
             partition.mark_changed(inode)
             if not (inode.links or inode.trash_links):
                 # Queue the inode for garbage collection, which removes it after its own retention period.
-                gc.retain(partition, inode)
+                unlinked_inodes.retain(partition, inode)
     return Reply()
 
 
@@ -148,7 +155,7 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
 
 def _find_for_full_store(partition: Partition) -> list[TrashEntry]:
     """Return the entries that this partition must purge because the object store is short of space, if any."""
-    excess = space.trash_to_purge(partition)
+    excess = store_shortage.trash_to_purge(partition)
     # `local` is None if another partition must purge this tenant's trash first.
     if excess is None or excess.local is None:
         return []

@@ -92,7 +92,7 @@ class CollectGarbage(BaseCommand[Reply], tag=17):
     Attributes:
         deleted: The keys of garbage slices whose objects have been deleted.
         postponed: The keys of garbage slices whose objects the object store refused to delete.
-        early: Do not wait for the end of the retention period. See `fs.metadata.ops.gc`.
+        early: Do not wait for the end of the retention period. See `fs.metadata.ops.unlinked_inodes`.
         waiting: With `early`, the quota directories whose deleted files may be holding up writes.
     """
 
