@@ -11,7 +11,7 @@ from typing import Any
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import eviction, stores
-from curve_storage.fs.metadata import consistency
+from curve_storage.fs.metadata import traversal
 from curve_storage.fs.metadata.ops.stores import load
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
@@ -69,7 +69,7 @@ class SeveralStores:
         if not partition.number:
             self._table = load(partition)
             self._world.counts["stores moved during faults"] |= self._world.storm and self._table.resolve(0) != 0
-        for ino, _, each in consistency.iter_slices(partition):
+        for ino, _, each in traversal.iter_slices(partition):
             store_id = self._table.resolve(each.objects.store)
             location = self._table.locations(Store.where)[store_id]
             self._world.counts["redirected slices"] |= store_id != each.objects.store

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable
 
-from curve_storage.fs.metadata import consistency, keys, sessions
+from curve_storage.fs.metadata import keys, sessions, traversal
 from curve_storage.fs.metadata.ops.slices import decode_slice
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.dump_format import Pair
@@ -59,7 +59,7 @@ def orphaned_objects(partition: Partition, stored: Iterable[str]) -> list[str]:
     """Return the stored objects that no live or removed slice refers to, and that no session can commit any more."""
     unreferenced = {name for name in stored if "/" in name and "_" in name}
     for kind in (keys.SLICE, keys.SHARED, keys.GARBAGE):
-        for ino, _, each in consistency.iter_slices(partition, kind):
+        for ino, _, each in traversal.iter_slices(partition, kind):
             unreferenced.difference_update(each.objects.names(ino, each.length) if each.objects else ())
     return sorted(name for name in unreferenced if is_abandoned(partition, name))
 

@@ -42,7 +42,7 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.admin import lifecycle, quotas, referrals, stores
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
-from curve_storage.fs.metadata import consistency, dump_import, keys
+from curve_storage.fs.metadata import consistency, dump_import, keys, traversal
 from curve_storage.fs.metadata.ops import snapshot_catalog
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
@@ -255,7 +255,7 @@ async def restore(
             cluster, name, store=store, options=options, pool=pool, partitions=len(partitions),
             encrypted=encrypted, key_record=key_record, fill=fill,
         )  # fmt: skip
-        paths = (found for each in partitions for found in consistency.find_paths(each, incomplete).values())
+        paths = (found for each in partitions for found in traversal.find_paths(each, incomplete).values())
         return sorted(map(os.fsdecode, paths))
 
 
@@ -284,11 +284,11 @@ def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -
     """Mark the snapshots that began after partition 0 had been dumped for removal, so that they keep no objects."""
     first = partitions[0]
     numbers = [each.number for each in partitions]
-    named = {snapshot_catalog.decode(value).id for _, value in consistency.iter_pairs(first, keys.SNAPSHOT)}
+    named = {snapshot_catalog.decode(value).id for _, value in traversal.iter_pairs(first, keys.SNAPSHOT)}
     for partition in partitions[1:]:
         # Both kinds of keys hold a partition's part of a snapshot, and begin with the snapshot's ID.
         for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
-            for snapshot_id in {keys.first_number(key) for key, _ in consistency.iter_pairs(partition, kind)} - named:
+            for snapshot_id in {keys.first_number(key) for key, _ in traversal.iter_pairs(partition, kind)} - named:
                 # Partition 0 does not list this snapshot. Record it there as an unnamed one, which is kept only while a
                 # maintenance worker takes or reads it. The record lists no worker, so the snapshot will be removed.
                 record = encode(Snapshot(snapshot_id, "", b"", 0, numbers))
@@ -300,7 +300,7 @@ def merged_store_table(partitions: list[Partition]) -> StoreTable:
 
     Raises Corruption if the dump has an implausibly high store ID.
     """
-    slices = chain.from_iterable(map(consistency.iter_needed_slices, partitions))
+    slices = chain.from_iterable(map(traversal.iter_needed_slices, partitions))
     highest = max((each.objects.store for _, _, each in slices if each.objects), default=0)
     if highest > _MAX_STORE_ID:
         raise Corruption(f"cannot import the dump: it has the implausible store ID {highest}", todo="Use another dump")
@@ -333,7 +333,7 @@ async def _check_sources(sources: Sequence[ObjectStore]) -> None:
 
 def _iter_objects(partition: Partition) -> Iterator[tuple[int, str, int]]:
     """Yield the inode number, the name and the size of every object that the dumped files refer to."""
-    for ino, _, record in consistency.iter_needed_slices(partition):
+    for ino, _, record in traversal.iter_needed_slices(partition):
         assert record.objects is not None
         for block, name in enumerate(record.objects.names(ino, record.length)):
             yield ino, name, record.object_size(block)
@@ -377,7 +377,7 @@ def _iter_pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
     page: list[dump_format.Pair] = []
     size = 0
     for kind in sorted(dump_import.IMPORTED_KINDS, key=lambda kind: kind == keys.STATE):
-        for key, value in consistency.iter_pairs(partition, kind):
+        for key, value in traversal.iter_pairs(partition, kind):
             if size >= _PAGE_BYTES:
                 yield page
                 page = []

@@ -34,7 +34,7 @@ from curve_storage.fs.admin import dump, quotas, referrals
 from curve_storage.fs.admin.lifecycle import admin_access, has_objects_without_marker
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import StoreSet
-from curve_storage.fs.metadata import consistency, keys
+from curve_storage.fs.metadata import consistency, keys, traversal
 from curve_storage.fs.metadata.ops import other_partitions, sharing
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
@@ -177,7 +177,7 @@ class FilesystemCheck:
         self._table = stores.table
         self._read_data = read_data
         self._report = FsckReport()
-        self._found: list[consistency.Problem] = []
+        self._found: list[traversal.Problem] = []
         self._view_lock = asyncio.Lock()
         """Serializes `slice_exists`, which may open a point-in-time view. A metaserver allows only a few of those."""
 
@@ -194,14 +194,14 @@ class FilesystemCheck:
                 self._add_problem(problem)
             for problem in consistency.find_problems(partition):
                 self._add_problem(problem)
-            slices = consistency.iter_needed_slices(partition)
+            slices = traversal.iter_needed_slices(partition)
             # The concurrent calls share one iterator, so each slice is checked once.
             await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
             # The objects of removed slices await deletion. They may be missing, but are not unnamed if they exist.
-            for ino, _, file_slice in consistency.iter_slices(partition, keys.GARBAGE):
+            for ino, _, file_slice in traversal.iter_slices(partition, keys.GARBAGE):
                 for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
                     self._claim(name)
-            paths = consistency.find_paths(partition, {ino for ino, _ in self._found})
+            paths = traversal.find_paths(partition, {ino for ino, _ in self._found})
             report.findings += [Finding(ino, os.fsdecode(paths.get(ino, b"")), what) for ino, what in self._found]
             self._found.clear()
         return report
@@ -224,7 +224,7 @@ class FilesystemCheck:
         slices = 0
         mismatches = 0
         for partition in self.partitions.values():
-            for ino, _, file_slice in consistency.iter_needed_slices(partition):
+            for ino, _, file_slice in traversal.iter_needed_slices(partition):
                 assert file_slice.objects is not None
                 if self._table.resolve(file_slice.objects.store) != store_id:
                     continue
@@ -239,7 +239,7 @@ class FilesystemCheck:
                     return False
         return not slices
 
-    def _add_problem(self, problem: consistency.Problem) -> None:
+    def _add_problem(self, problem: traversal.Problem) -> None:
         self._report.problems += 1
         if self._report.problems <= MAX_FINDINGS:
             self._found.append(problem)
@@ -312,7 +312,7 @@ class FilesystemCheck:
             return await slice_exists(self._metadata, ino, seq, file_slice)
 
 
-async def find_missing_referrals(metadata: RemoteMetadataClient, partition_ino: int) -> list[consistency.Problem]:
+async def find_missing_referrals(metadata: RemoteMetadataClient, partition_ino: int) -> list[traversal.Problem]:
     """Return a problem for each quota directory of a partition to which the root directory does not lead.
 
     Views of two partitions are from different instants, so this reads the live ones, and ignores the quota directories

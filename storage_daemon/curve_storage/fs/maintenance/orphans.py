@@ -1,8 +1,7 @@
 """Delete orphaned objects: those to which no slice refers, such as uploads that were never committed.
 
 The age of an object proves nothing, because a node that was away may still commit its journal. An object is deleted
-only if its session can no longer commit it, and a later point-in-time view of the metadata shows that no slice refers
-to it.
+only if its session can no longer commit it, and a later reading of the metadata shows that no slice refers to it.
 
 A scan needs no disk space, and its memory is limited regardless of the number of files:
 
@@ -14,17 +13,9 @@ A scan needs no disk space, and its memory is limited regardless of the number o
 Step 3 must follow step 2. A session may commit an object after the first reading and then end, which makes that object
 a candidate. No candidate can be committed after step 2, so the second reading sees every reference that it will have.
 
-A *slice* is the record of one written range of a file, and names its objects. A *session* is the mount or maintenance
-process that uploads objects, and its ID is part of their names. A *view* is a partition's metadata as of one instant.
-
-An object's name also has a number. A session reports the lowest number that it may still commit, and commits nothing
-once it has ended. The partition keeps the record of an ended session.
-
-Three kinds of key refer to objects:
-
-    SLICE     A slice that a file has.
-    GARBAGE   A slice that nothing needs any more. The maintenance worker will delete its objects.
-    SHARED    A slice that snapshots or clones refer to. This key remains when the original file removes the slice.
+A *session* is the mount or maintenance process that uploads an object, and then *commits* it by adding a slice. The
+object's name has the session's ID and a number. A session reports the lowest number that it may still commit, and
+commits nothing once it has ended.
 
 Damaged metadata would make needed objects look like orphans. The scan therefore also looks for signs of damage, called
 *problems*, and deletes nothing if it finds any.
@@ -34,27 +25,20 @@ from __future__ import annotations
 
 import re
 import secrets
-import struct
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple
-
-import msgspec
+from typing import Final
 
 from curve_storage.aio.repeat import note_progress
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption, CurveError, NotFound
+from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.admin import fsck
 from curve_storage.fs.maintenance.bloom_filter import BloomFilter
+from curve_storage.fs.maintenance.references import Origin, Reference, open_view, read_references
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.maintenance.view import View
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.ops import sharing
-from curve_storage.fs.metadata.ops.slices import decode_slice
-from curve_storage.fs.metadata.partition import decode_space
 from curve_storage.fs.metadata.sessions import MountSession
-from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, Slice
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.partitions import DescribePartition
 from curve_storage.fs.protocol.requests.sessions import EvictSession, ListSessions
@@ -144,14 +128,6 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
     return report
 
 
-class _Reference(NamedTuple):
-    """A slice of the file `ino`. `seq` is its sequence number in a SLICE key, 0 for SHARED and None for GARBAGE."""
-
-    ino: int
-    seq: int | None
-    file_slice: Slice
-
-
 class _Scan:
     """One search for the orphans of a file system.
 
@@ -168,7 +144,7 @@ class _Scan:
         self._referenced = BloomFilter(filter_bytes, secrets.randbits(63))
         """The names of the objects that slices referred to in the first reading."""
         self._listed = BloomFilter(filter_bytes, secrets.randbits(63))
-        """The store ID, size and name of each listed object, from which `_confirm` notices missing objects."""
+        """The store ID, size and name of each listed object, from which step 3 notices missing objects."""
         self._sessions: dict[tuple[int, int], MountSession] = {}
         """The sessions that have been looked up, by (partition number, session ID)."""
         self._report = OrphanReport([])
@@ -177,16 +153,9 @@ class _Scan:
 
     async def run(self) -> OrphanReport:
         """Fill `candidates`, and return a report of the objects that are kept. Raises as `collect`."""
-        for number in self._partitions:
-            # A referral is the entry of the root directory that leads to a quota directory in another partition. A
-            # missing one is a sign of damaged metadata. A partition is addressed by an inode number, whose high bits
-            # are the partition's number.
-            for _, what in await fsck.find_missing_referrals(self._metadata, number << INO_BITS | ROOT_INO):
-                self._add_problem(what)
-            async with aclosing(self._read_references(number)) as references:
-                async for ino, _, file_slice in references:
-                    for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
-                        self._referenced.add(name)
+        for partition in self._partitions:
+            await self._check_referrals(partition)
+            await self._remember_references(partition)
         self._raise_for_problems()
         # Fetch the current list of stores, and check by their markers that they belong to this file system. In a wrong
         # store, the objects of another file system could be taken for orphans.
@@ -194,12 +163,23 @@ class _Scan:
         await self._stores.check_all()
         for store_id in self._stores.table.active:
             await self._find_candidates(store_id)
-        for number in self._partitions:
-            async with aclosing(self._read_references(number)) as references:
-                async for reference in references:
-                    await self._confirm(reference)
+        for partition in self._partitions:
+            await self._confirm_candidates(partition)
         self._raise_for_problems()
         return self._report
+
+    async def _check_referrals(self, partition: int) -> None:
+        """Report each quota directory of a partition to which no entry of the root directory leads."""
+        # A partition is addressed by an inode number, whose high bits are the partition's number.
+        for _, what in await fsck.find_missing_referrals(self._metadata, partition << INO_BITS | ROOT_INO):
+            self._add_problem(what)
+
+    async def _remember_references(self, partition: int) -> None:
+        """Step 1: add the objects that a partition refers to to the filter."""
+        async with aclosing(read_references(self._metadata, partition, self._add_problem)) as references:
+            async for reference in references:
+                for name in reference.object_names():
+                    self._referenced.add(name)
 
     def _add_problem(self, what: str) -> None:
         self._first_problem = self._first_problem or what
@@ -215,108 +195,75 @@ class _Scan:
                 "retry",
             )
 
-    @asynccontextmanager
-    async def _open_view(self, number: int) -> AsyncIterator[View]:
-        view = View(self._metadata, number, secrets.randbits(63))
-        try:
-            yield view
-        except (CurveError, GeneratorExit):
-            # The metaserver allows only a few views, and would keep this one for a minute.
-            with suppress(CurveError):
-                await view.close()
-            raise
-        await view.close()
-
-    async def _read_references(self, number: int) -> AsyncGenerator[_Reference, None]:
-        """Yield the slices of a partition as of one instant, and check that they add up to its space usage."""
-        recorded = found = 0
-        kinds = sorted((keys.SHARED, keys.GARBAGE, keys.SLICE))
-        ranges = [*((kind, keys.prefix_end(kind)) for kind in kinds), (keys.SPACE, keys.SPACE + b"\0")]
-        async with self._open_view(number) as view:
-            async for pairs in view.read(ranges):
-                for key, value in pairs:
-                    try:
-                        if key == keys.SPACE:
-                            usage = decode_space(value)
-                            # `total` counts the data of all three kinds of key, but shared data only once. A clone
-                            # has SLICE keys of its own for shared data, and `borrowed` is their length.
-                            recorded = usage.total + usage.borrowed
-                        elif (reference := _decode_reference(key, value)) and not reference.file_slice.is_hole:
-                            found += reference.file_slice.length
-                            yield reference
-                    except (struct.error, msgspec.DecodeError):
-                        self._add_problem(f"the key {key.hex()} of partition {number} is unreadable")
-        if found != recorded:
-            self._add_problem(f"partition {number} records {recorded} bytes in slices, but has {found}")
-
     async def _find_candidates(self, store_id: int) -> None:
-        room = MAX_CANDIDATES - sum(map(len, self.candidates.values()))
+        """Step 2: list a store, and collect the objects that are not in the filter and cannot be committed."""
+        max_candidates = MAX_CANDIDATES - sum(map(len, self.candidates.values()))
         candidates = self.candidates[store_id] = {}
         async for page in list_pages(self._stores.client(store_id)):
             note_progress()
             for name, size in page:
-                self._listed.add(f"{store_id} {size} {name}")
+                self._listed.add(_listing_entry(store_id, size, name))
                 # The marker identifies the store's file system, and the suffix marks a released mount. Neither is file
                 # data.
                 if name in self._referenced or name == MARKER_NAME or name.endswith(RELEASED_SUFFIX):
                     continue
-                if len(candidates) < room and await self._is_abandoned(name):
+                if len(candidates) < max_candidates and await self._is_abandoned(name):
                     candidates[name] = size
                 else:
                     self._report.kept_objects += 1
                     self._report.kept_bytes += size
 
     async def _is_abandoned(self, name: str) -> bool:
-        """Return whether Curve wrote this object, and it is of no further use unless a slice refers to it already."""
+        """Return whether Curve wrote this object, and its session can no longer commit it."""
         parts = _OBJECT_NAME.fullmatch(name)
-        # `number` is that of the inode's partition. It is unrelated to the object's number, `parts["number"]`.
-        if parts is None or (number := int(parts["ino"]) >> INO_BITS) not in self._partitions:
+        if parts is None or (partition := int(parts["ino"]) >> INO_BITS) not in self._partitions:
             return False
-        session_id = int(parts["session"], 16)
-        if (number, session_id) not in self._sessions:
+        session = await self._load_session(partition, int(parts["session"], 16))
+        return not session.may_commit(int(parts["number"]))
+
+    async def _load_session(self, partition: int, session_id: int) -> MountSession:
+        """Return a session's record, from the cache if possible.
+
+        An old record errs only towards keeping objects, because what a session may commit only shrinks.
+        """
+        if (partition, session_id) not in self._sessions:
             key = keys.key(keys.SESSION, session_id)
-            async with self._open_view(number) as view:
+            async with open_view(self._metadata, partition) as view:
                 await view.open()
                 found = [value async for pairs in view.read([(key, key + b"\0")]) for _, value in pairs]
-            self._sessions[number, session_id] = sessions.decode(found[0]) if found else MountSession()
-        # A session without a record may have just started, so it counts as a new one, which may commit anything. A
-        # cached record may be old, but errs only towards keeping objects, because what a session may commit only
-        # shrinks.
-        return not self._sessions[number, session_id].may_commit(int(parts["number"]))
+            # An ended session keeps its record. One without a record may have just started, and may commit anything.
+            self._sessions[partition, session_id] = sessions.decode(found[0]) if found else MountSession()
+        return self._sessions[partition, session_id]
 
-    async def _confirm(self, reference: _Reference) -> None:
-        """Remove a slice's objects from the candidates, and check that they exist if they should have been listed."""
-        ino, seq, file_slice = reference
-        if (objects := file_slice.objects) is None:
+    async def _confirm_candidates(self, partition: int) -> None:
+        """Step 3: remove the objects that a partition refers to from the candidates, and check that they exist."""
+        async with aclosing(read_references(self._metadata, partition, self._add_problem)) as references:
+            async for reference in references:
+                for block, name in enumerate(reference.object_names()):
+                    # Spare the name in every store, because the object may be on its way from one store to another.
+                    for candidates in self.candidates.values():
+                        candidates.pop(name, None)
+                    # Garbage may have been deleted already, and an object that step 1 did not see may be newer than
+                    # the listing.
+                    if reference.origin is not Origin.GARBAGE and name in self._referenced:
+                        await self._check_exists(reference, block, name)
+
+    async def _check_exists(self, reference: Reference, block: int, name: str) -> None:
+        """Report a problem if an object of a slice is missing or too short. `block` is its position in the slice."""
+        file_slice = reference.file_slice
+        assert file_slice.objects is not None
+        store_id = file_slice.objects.store
+        size = file_slice.object_size(block)
+        if _listing_entry(self._stores.table.resolve(store_id), size, name) in self._listed:
             return
-        for block, name in enumerate(objects.names(ino, file_slice.length)):
-            # Spare this name in every store, because a drain, which moves objects between stores, may have copied it.
-            # If the drain was cancelled, the useless copy stays until the slice is gone.
-            for candidates in self.candidates.values():
-                candidates.pop(name, None)
-            # Garbage may have been deleted already, and the object of a new slice may be newer than the listing.
-            if seq is None or name not in self._referenced:
-                continue
-            size = file_slice.object_size(block)
-            if f"{self._stores.table.resolve(objects.store)} {size} {name}" in self._listed:
-                continue
-            # The listing lacks the object or has another size. Read its last byte to be sure.
-            with suppress(NotFound):
-                if await self._stores.get(objects.store, name, size - 1, 1):
-                    continue
-            # The object is rightly gone if its slice has been removed since the view was opened.
-            if await fsck.slice_exists(self._metadata, ino, seq, file_slice):
-                self._add_problem(f"the object {name} is missing or too short")
+        # The listing lacks the object or has another size. Read its last byte to be sure.
+        with suppress(NotFound):
+            if await self._stores.get(store_id, name, size - 1, 1):
+                return
+        # The object is rightly gone if its slice has been removed since it was read.
+        if await fsck.slice_exists(self._metadata, reference.ino, reference.seq, file_slice):
+            self._add_problem(f"the object {name} is missing or too short")
 
 
-def _decode_reference(key: bytes, value: bytes) -> _Reference | None:
-    """Decode a SLICE, GARBAGE or SHARED key, or return None if the slice would be counted twice.
-
-    That is so for a SHARED key whose original file still has the slice (`original`), and thus a SLICE key for it.
-    """
-    if key.startswith(keys.SLICE):
-        return _Reference(keys.first_number(key), keys.seq_of(key), decode_slice(value))
-    if key.startswith(keys.GARBAGE):
-        return _Reference(keys.queued_ino_of(key), None, decode_slice(value))
-    record = sharing.decode(value)
-    return None if record.original else _Reference(keys.first_number(key), 0, record.file_slice)
+def _listing_entry(store_id: int, size: int, name: str) -> str:
+    return f"{store_id} {size} {name}"

@@ -46,6 +46,8 @@ _USUAL_WINDOW: Final = 2048
 
 NumberedSlice = tuple[int, Slice]
 """A slice with its sequence number. Lists of them are sorted from the oldest to the newest."""
+_Group = list[NumberedSlice]
+"""Slices that together cover one contiguous range, and that no other slice of their window overlaps or touches."""
 
 
 class Conditions(NamedTuple):
@@ -83,6 +85,23 @@ class Plan:
         return sum(end - start for start, end in self.ranges)
 
 
+class _Survey(NamedTuple):
+    """The slices of a chunk, and how much of them can still be read. The `unused` ones are completely hidden."""
+
+    slices: Sequence[NumberedSlice]
+    visible_bytes: int
+    hidden_bytes: int
+    unused: list[NumberedSlice]
+
+    @classmethod
+    def of(cls, slices: Sequence[NumberedSlice]) -> _Survey:
+        extents = _overlay(slices).within(0, MAX_INT64)
+        visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)
+        in_use = {seq for _, _, (seq, _) in extents}
+        unused = [(seq, each) for seq, each in slices if seq not in in_use]
+        return cls(slices, visible_bytes=visible, hidden_bytes=_data_bytes(slices) - visible, unused=unused)
+
+
 class _DataRange(NamedTuple):
     """A contiguous range of file offsets with data, and the sequence number of the newest slice that is part of it."""
 
@@ -100,44 +119,57 @@ def choose(
 
     `shared` has the sequence numbers of the slices that snapshots or clones refer to.
     """
-    extents = _overlay(slices).within(0, MAX_INT64)
-    # Bytes are hidden if a newer slice covers them. A slice is unused if all of it is hidden.
-    visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)
-    hidden = _data_bytes(slices) - visible
-    in_use = {seq for _, _, (seq, _) in extents}
-    unused = [(seq, each) for seq, each in slices if seq not in in_use]
-    # Removing unused slices writes nothing, so it is the fallback whenever a rewrite is not possible.
-    drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
-    shared_bytes = sum(each.length for seq, each in slices if seq in shared)
-    # A shared slice stays stored after a rewrite, so its data then exists twice. Only three reasons justify that:
-    # - `hidden > shared_bytes`: the rewrite frees more than it duplicates.
-    # - `hidden > visible`: most data is hidden. Each new snapshot would share it again, so it would never be freed.
-    # - The chunk has more than _MAX_SLICES_WHILE_SHARED slices.
-    # If none of them applies, rewrite only unshared slices.
-    if shared_bytes and hidden <= min(shared_bytes, visible) and len(slices) <= _MAX_SLICES_WHILE_SHARED:
-        return drop_unused or _choose_among_unshared(slices, conditions, max_bytes, shared)
-    fragmented = len(slices) > conditions.threshold
-    # A chunk that is being written will soon have new hidden bytes, so far more of them are tolerated there.
-    if conditions.idle or conditions.short_of_space:
-        wasteful = 100 * hidden > TOLERATED_HIDDEN_PERCENT * visible
-    else:
-        # A hole shows that the file was truncated, and then even a small amount is freed.
-        wasteful = hidden > visible and (hidden > _MIN_HIDDEN_BYTES or any(each.is_hole for _, each in slices))
-
-    plan = None
-    if fragmented and conditions.idle:
-        plan = _rewrite(slices, move_inline=True)
-    elif (wasteful or fragmented) and 2 * _data_bytes(unused) > hidden:
-        # Most hidden bytes can be freed without rewriting anything.
-        plan = drop_unused
-    elif wasteful:
-        plan = _rewrite(slices)
-    elif fragmented:
-        plan = _rewrite(_worthwhile_window(slices, visible, hidden))
-    # Nothing needs merging, but inline data may still have to move to the object store.
+    chunk = _Survey.of(slices)
+    if _must_spare_shared(chunk, shared):
+        return _drop_unused(chunk) or _choose_among_unshared(slices, conditions, max_bytes, shared)
+    plan = _merge(chunk, conditions)
+    # Even if nothing needs merging, inline data may have to move to the object store.
     if plan is None and (conditions.idle or conditions.too_much_inline):
         plan = _rewrite(_inline_window(slices), move_inline=True)
-    return drop_unused if plan is not None and plan.rewritten_bytes > max_bytes else plan
+    if plan is not None and plan.rewritten_bytes > max_bytes:
+        return _drop_unused(chunk)
+    return plan
+
+
+def _must_spare_shared(chunk: _Survey, shared: Container[int]) -> bool:
+    """Return whether a chunk has shared slices that must not be rewritten, because their data would exist twice."""
+    shared_bytes = sum(each.length for seq, each in chunk.slices if seq in shared)
+    frees_more_than_it_duplicates = chunk.hidden_bytes > shared_bytes
+    # Each new snapshot would share the hidden data again, so it would never be freed.
+    is_mostly_hidden = chunk.hidden_bytes > chunk.visible_bytes
+    has_too_many_slices = len(chunk.slices) > _MAX_SLICES_WHILE_SHARED
+    return shared_bytes > 0 and not (frees_more_than_it_duplicates or is_mostly_hidden or has_too_many_slices)
+
+
+def _merge(chunk: _Survey, conditions: Conditions) -> Plan | None:
+    """Return a plan that reduces a chunk's slices or hidden bytes, or None if that is not worthwhile."""
+    is_fragmented = len(chunk.slices) > conditions.threshold
+    is_wasteful = _has_too_much_hidden(chunk, conditions)
+    if not (is_fragmented or is_wasteful):
+        return None
+    if is_fragmented and conditions.idle:
+        return _rewrite(chunk.slices, move_inline=True)
+    if 2 * _data_bytes(chunk.unused) > chunk.hidden_bytes:
+        # Most hidden bytes can be freed without rewriting anything.
+        return _drop_unused(chunk)
+    if is_wasteful:
+        return _rewrite(chunk.slices)
+    return _rewrite(_worthwhile_window(chunk.slices, chunk.visible_bytes, chunk.hidden_bytes))
+
+
+def _has_too_much_hidden(chunk: _Survey, conditions: Conditions) -> bool:
+    if conditions.idle or conditions.short_of_space:
+        return 100 * chunk.hidden_bytes > TOLERATED_HIDDEN_PERCENT * chunk.visible_bytes
+    # A chunk that is being written will soon have new hidden bytes, so far more of them are tolerated.
+    if chunk.hidden_bytes <= chunk.visible_bytes:
+        return False
+    was_truncated = any(each.is_hole for _, each in chunk.slices)
+    return was_truncated or chunk.hidden_bytes > _MIN_HIDDEN_BYTES
+
+
+def _drop_unused(chunk: _Survey) -> Plan | None:
+    """Return a plan that only removes slices that are completely hidden, or None if there are none."""
+    return Plan(removed=chunk.unused[:_USUAL_WINDOW], ranges=[], sources=ExtentMap()) if chunk.unused else None
 
 
 def _choose_among_unshared(
@@ -181,33 +213,50 @@ def _overlay(slices: Sequence[NumberedSlice]) -> ExtentMap[NumberedSlice]:
     return extents
 
 
+class _RangeUnion:
+    """Sorted byte ranges that neither overlap nor touch. `len` gives their number, and `bytes` their total size."""
+
+    def __init__(self) -> None:
+        self.bytes = 0
+        self._starts: list[int] = []
+        self._ends: list[int] = []
+
+    def __len__(self) -> int:
+        return len(self._starts)
+
+    def add(self, start: int, end: int) -> None:
+        """Add a range, and merge it with those that it overlaps or touches."""
+        touched = slice(bisect_left(self._ends, start), bisect_right(self._starts, end))
+        merged_start = min([start, *self._starts[touched]])
+        merged_end = max([end, *self._ends[touched]])
+        replaced_bytes = sum(self._ends[touched]) - sum(self._starts[touched])
+        self.bytes += merged_end - merged_start - replaced_bytes
+        self._starts[touched] = [merged_start]
+        self._ends[touched] = [merged_end]
+
+
 def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: int) -> Sequence[NumberedSlice]:
     """Return the longest window that ends at the newest slice and removes enough to justify rewriting it, if any.
 
     The newest slices are typically small writes on top of large, already merged ones, which this leaves in place.
     """
     # Try the whole chunk first. It is the only window here that may contain holes.
-    if _is_worthwhile(len(slices) - len(_data_ranges(_overlay(slices))), hidden, visible):
+    new_slices = len(_data_ranges(_overlay(slices)))
+    if _is_worthwhile(removed_slices=len(slices) - new_slices, freed_bytes=hidden, rewritten_bytes=visible):
         return slices
-    # Otherwise extend the window backwards, one slice at a time. `total` is the sum of the lengths of its slices, and
-    # `covered` is the size of their union, which a rewrite would copy.
-    starts: list[int] = []
-    ends: list[int] = []
-    total = covered = best_count = 0
+    # Otherwise extend the window backwards, one slice at a time. A rewrite would copy the union of its slices, and
+    # replace them with one slice for each range of that union.
+    union = _RangeUnion()
+    window_bytes = 0
+    best_count = 0
     for count, (_, each) in enumerate(reversed(slices), 1):
         if each.is_hole:
             break
-        # Merge the slice into the sorted, disjoint ranges that the newer slices cover.
-        first = bisect_left(ends, each.offset)
-        last = bisect_right(starts, each.end)
-        start = min([each.offset, *starts[first:last]])
-        end = max([each.end, *ends[first:last]])
-        covered += end - start - (sum(ends[first:last]) - sum(starts[first:last]))
-        starts[first:last] = [start]
-        ends[first:last] = [end]
-        total += each.length
-        # A rewrite would replace these `count` slices with one for each range.
-        if _is_worthwhile(removed_slices=count - len(starts), freed_bytes=total - covered, rewritten_bytes=covered):
+        union.add(each.offset, each.end)
+        window_bytes += each.length
+        if _is_worthwhile(
+            removed_slices=count - len(union), freed_bytes=window_bytes - union.bytes, rewritten_bytes=union.bytes
+        ):
             best_count = count
     return slices[len(slices) - best_count :]
 
@@ -229,45 +278,49 @@ def _inline_window(slices: Sequence[NumberedSlice]) -> Sequence[NumberedSlice]:
 
 
 def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> Plan | None:
-    """Plan to rewrite a window, or its oldest part if it is large. Return None if that would improve nothing.
-
-    The window is divided into *groups* of slices that overlap or touch. Groups do not overlap each other, so a whole
-    group can be rewritten or left alone, whatever its sequence numbers are. A plan has one of two forms:
-
-    - Whole groups, with at most _USUAL_WINDOW slices in total.
-    - One large group, cut to its oldest `limit` slices.
-
-    A cut group must be alone in its plan. Suppose that the slices 1-2048 of the group 1-3000 were rewritten together
-    with the group 3001-3002. The two new slices would take the highest removed numbers, 3001 and 3002. The old data of
-    1-2048 would then hide the slices 2049-3000.
-    """
-    # The second, higher limit is tried only if the first yields no plan. That happens if a large group's oldest slices
-    # do not touch each other, and only newer ones join them.
-    for limit in (_USUAL_WINDOW, MAX_COMPACTED_SLICES):
-        removed: list[NumberedSlice] = []
-        for group in _adjoining_groups(window):
-            # Add nothing beyond the usual size. A large group can thus only be the first of a plan.
-            if removed and len(removed) + len(group) > _USUAL_WINDOW:
-                break
-            # A cut group may fall into several parts without its newer slices. A whole group is one part.
-            for part in _adjoining_groups(group[:limit]):
-                _, first = part[0]
-                # A slice that stands alone gains nothing, unless it is a hole or must leave the metadata.
-                if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
-                    removed += part
-            # This group was cut, so it must also be the last of the plan.
-            if removed and len(group) > limit:
-                break
-        if removed:
+    """Plan to rewrite a window, or a part of it if it is large. Return None if that would improve nothing."""
+    groups = _adjoining_groups(window)
+    # The oldest slices of a large group may be unable to merge, if only newer slices join them. Then try more of them.
+    for max_group_slices in (_USUAL_WINDOW, MAX_COMPACTED_SLICES):
+        if removed := _select_slices(groups, max_group_slices, move_inline=move_inline):
             removed.sort()
             sources = _overlay(removed)
             return Plan(removed, _data_ranges(sources), sources)
     return None
 
 
-def _adjoining_groups(slices: Sequence[NumberedSlice]) -> list[list[NumberedSlice]]:
+def _select_slices(groups: list[_Group], max_group_slices: int, *, move_inline: bool) -> list[NumberedSlice]:
+    """Select either whole groups of up to _USUAL_WINDOW slices in total, or the oldest slices of one large group.
+
+    Groups do not overlap each other, so whole ones can be combined freely. A part of a group must be alone in its plan.
+    Suppose that the slices 1-2048 of the group 1-3000 were rewritten together with the group 3001-3002. The two new
+    slices would take the highest removed numbers, 3001 and 3002, so the old data of 1-2048 would hide 2049-3000.
+    """
+    selected: list[NumberedSlice] = []
+    for group in groups:
+        if selected and len(selected) + len(group) > _USUAL_WINDOW:
+            break
+        # If the group is large, nothing has been selected before it.
+        selected += _worth_rewriting(group[:max_group_slices], move_inline=move_inline)
+        is_partial = len(group) > max_group_slices
+        if selected and is_partial:
+            break
+    return selected
+
+
+def _worth_rewriting(slices: list[NumberedSlice], *, move_inline: bool) -> list[NumberedSlice]:
+    """Return the slices that adjoin another one of these, are holes, or have inline data that is to be moved."""
+    found: list[NumberedSlice] = []
+    for group in _adjoining_groups(slices):
+        _, first = group[0]
+        if len(group) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
+            found += group
+    return found
+
+
+def _adjoining_groups(slices: Sequence[NumberedSlice]) -> list[_Group]:
     """Divide slices into groups, such that slices that overlap or touch each other are in the same group."""
-    groups: list[list[NumberedSlice]] = []
+    groups: list[_Group] = []
     end = -1
     for seq, each in sorted(slices, key=lambda numbered: numbered[1].offset):
         if each.offset > end:

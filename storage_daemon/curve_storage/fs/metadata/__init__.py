@@ -6,10 +6,11 @@ of leased inodes, so both get the same result for the same command.
 
 Each command gets a fresh `Partition`, which buffers its changes. If the command fails, they are discarded.
 
-- `commands`, `queries`: the entry points, which dispatch a request to the modules in `ops`.
+- `commands`, `queries`: the entry points. Requests are passed to the modules in `ops`, commands by way of `dispatch`.
 - `partition`, `state`, `keys`: one request's view of the store, the partition's own state, and the key layout.
 - `sessions`: exactly-once execution of a mount's commands.
-- `dump_import`, `consistency`: the logic of `curve fs import` and `curve fs fsck`.
+- `dump_import`: the logic of `curve fs import`.
+- `consistency`, `space_check`: the logic of `curve fs fsck`. `traversal` reads whole partitions, for it and others.
 
 These terms are used throughout:
 

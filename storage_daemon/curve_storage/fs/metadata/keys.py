@@ -1,58 +1,11 @@
 """The layout of the keys in a metaserver's key-value store.
 
 Every key of a partition starts with the file system ID and the partition number, each a u32. File system 0 is reserved
-for the copyset's own keys. Numbers are big-endian, so that keys sort numerically. After the prefix come a letter and
-its arguments:
+for the copyset's own keys. After this prefix come a letter for the kind of key, and its fields. Numbers are big-endian
+u64, so that keys sort numerically.
 
-    p                          the partition's state
-    i ino                      an inode
-    e parent name              a directory entry
-    c parent position          the listing index: the inode number and name of an entry
-    r ino chunk seq            a slice
-    x ino name                 an extended attribute
-    k ino                      the locks of a file
-    s session                  a mount's session and its cached replies
-    R                          the read leases, and the ranges of inode numbers that are not leased for now
-    u last_open_time ino       the queue of unlinked inodes that await removal: the inode's W key, or nothing
-    W dir last_open_time ino   an unlinked file by quota directory: the sessions that have it open (note 1)
-    m session                  a session that has not ended: its reports of open files
-    g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
-    f dir ino chunk            a chunk that may need compaction: the version and time of its last change
-    y ino chunk                the inode's `layout` after the chunk's last compaction
-    w                          the space usage of the partition
-    w dir                      the space usage of a quota directory, or with 0 of all other files
-    o                          what is known about the object store
-    T                          the store table, unless the file system has only ever had one store
-    E                          in partition 0 of an encrypted file system, the key record
-    q ino                      a quota directory
-    O ino                      a quota directory that is gone, for as long as space is charged to it
-    K source clone             the index of the existing quota directories that were cloned or restored from another
-    A partition position       in partition 0, the index of the referrals (note 2): the name
-    B name                     in another partition, the ticket of a referral that it has accepted (note 2)
-    C                          the totals of the other partitions
-    z ino                      a directory below a deleted quota directory: the position up to which it is emptied
-    S name                     a snapshot
-    U id                       a snapshot that is incomplete, temporary or deleted
-    G id page                  one page of a snapshot's items
-    H ino session number ver   the reference counts of a shared slice that has objects (note 3)
-    H ino chunk seq digest     the reference counts of a shared inline slice (note 3)
-    V id H-key                 a slice that was removed or written while the snapshot was being taken
-    X id                       a snapshot that has been removed
-    F ino                      a quota directory that a restore is filling
-    t id                       a removed name in the trash
-    n dir id                   the index of those names by quota directory
-    j parent name              the ID of the newest file in the trash that had this name
-    v dir id                   the index of old versions: files in the trash whose name was removed again
-    P parent                   the newest entry that was purged from a directory
-    d id                       a deleted quota directory in the trash
-    b                          the ID of the import that fills, or has filled, the partition
-
-Notes:
-1. W finds the files whose removal frees objects. Small files may be inline and have none, so they are left out.
-2. A *referral* is an entry of the root directory that leads to another partition. Its *ticket* is a number that is
-   higher than that of every earlier referral, so that a delayed command can be recognized.
-3. `session`, `number` and the compaction count `ver` identify the objects. `digest` is a hash of the offset and the
-   data. The highest bit of `chunk` is set, which tells the two forms apart, because no session ID is that high.
+Each kind below is described as "fields: value". `ino` is an inode number, `parent` that of a directory, and `dir` that
+of a quota directory, or 0 for the files outside all of them. Times are on the partition's clock.
 """
 
 from __future__ import annotations
@@ -65,50 +18,119 @@ KeyRange = tuple[bytes, bytes]
 
 APPLIED: Final = bytes(8) + b"applied"
 FORMAT: Final = bytes(8) + b"format"
+"""The copyset's own keys: the index of the last applied Raft entry, and the version of the format."""
 
 _PREFIX: Final = Struct(">II")
 _NUMBERS: Final = tuple(Struct(">" + "Q" * count) for count in range(6))
 
+# ---- The partition as a whole
+
 STATE: Final = b"p"
-INODE: Final = b"i"
-ENTRY: Final = b"e"
-POSITION: Final = b"c"
-SLICE: Final = b"r"
-XATTR: Final = b"x"
-LOCKS: Final = b"k"
-SESSION: Final = b"s"
+"""No fields: the partition's settings, counters and write leases."""
 READ_LEASES: Final = b"R"
-UNLINKED: Final = b"u"
-UNLINKED_INDEX: Final = b"W"
-GARBAGE: Final = b"g"
-QUOTA_DIR: Final = b"q"
-REMOVED_QUOTA_DIR: Final = b"O"
-CLONE: Final = b"K"
-REFERRAL: Final = b"A"
-ACCEPTED_NAME: Final = b"B"
-OTHER_PARTITIONS: Final = b"C"
-DELETED_DIR: Final = b"z"
-IMPORT: Final = b"b"
+"""No fields: all read leases."""
+SESSION: Final = b"s"
+"""session: the record of a mount or maintenance process, with its cached replies."""
 OPEN_SESSION: Final = b"m"
-CHANGED_CHUNK: Final = b"f"
-CHUNK_LAYOUT: Final = b"y"
-SPACE: Final = b"w"
-STORE: Final = b"o"
-SNAPSHOT: Final = b"S"
-UNNAMED_SNAPSHOT: Final = b"U"
-SNAPSHOT_PAGE: Final = b"G"
-SHARED: Final = b"H"
-CAPTURED: Final = b"V"
-DROPPED_SNAPSHOT: Final = b"X"
-RESTORE: Final = b"F"
-STORE_TABLE: Final = b"T"
+"""session: when it last reported its open files. Exists until the session ends."""
 KEY_RECORD: Final = b"E"
+"""No fields: the record of the encryption key. Only in partition 0 of an encrypted file system."""
+IMPORT: Final = b"b"
+"""No fields: the ID of the import that fills, or has filled, the partition from a dump."""
+
+# ---- Files and directories
+
+INODE: Final = b"i"
+"""ino: the inode."""
+ENTRY: Final = b"e"
+"""parent, name: the directory entry."""
+POSITION: Final = b"c"
+"""parent, position: the inode number and name of the entry at that position in the directory's listing."""
+XATTR: Final = b"x"
+"""ino, name: the value of an extended attribute."""
+LOCKS: Final = b"k"
+"""ino: the locks of the file."""
+SLICE: Final = b"r"
+"""ino, chunk, sequence number: a slice. A chunk is 64 MiB of the file, and newer slices have higher numbers."""
+
+# ---- Compaction, which replaces the slices of a chunk with fewer ones
+
+CHANGED_CHUNK: Final = b"f"
+"""dir, ino, chunk: the file's version and the time at the last change of a chunk that may need compaction."""
+CHUNK_LAYOUT: Final = b"y"
+"""ino, chunk: the file's count of compactions, `Inode.layout`, just after the last one of this chunk."""
+
+# ---- Garbage collection
+
+UNLINKED: Final = b"u"
+"""time when last open, ino: a deleted inode that awaits removal. The value is its UNLINKED_INDEX key, if any."""
+UNLINKED_INDEX: Final = b"W"
+"""dir, time when last open, ino: the sessions that have a deleted file open.
+
+It finds the files whose removal frees space in the object store, so it omits those that are small enough to have their
+data in the metadata.
+"""
+GARBAGE: Final = b"g"
+"""time, ino, sequence number, `Inode.layout`, dir: a removed slice whose objects await deletion."""
+DELETED_DIR: Final = b"z"
+"""ino: the listing position up to which a directory within a deleted quota directory has been emptied."""
+
+# ---- Quota directories and space
+
+QUOTA_DIR: Final = b"q"
+"""dir: the quota directory's name, limits and usage."""
+REMOVED_QUOTA_DIR: Final = b"O"
+"""dir: the last record of a permanently deleted quota directory, for as long as space is charged to it."""
+SPACE: Final = b"w"
+"""dir: the bytes that it stores, by the reason for which they are kept. Without `dir`, the sum for the partition."""
+STORE: Final = b"o"
+"""No fields: the size and the free space of the object store."""
+STORE_TABLE: Final = b"T"
+"""No fields: the list of object stores. Absent if the file system has only ever had one."""
+
+# ---- Several partitions
+# A referral is an entry of the root directory, in partition 0, that leads to a quota directory in another partition.
+
+REFERRAL: Final = b"A"
+"""partition, position: the name of a referral to that partition. Only in partition 0."""
+ACCEPTED_NAME: Final = b"B"
+"""name: the ticket, or serial number, of the referral by which this partition may use the name."""
+OTHER_PARTITIONS: Final = b"C"
+"""No fields: the last reported usage of the other partitions."""
+
+# ---- Snapshots and clones
+
+SNAPSHOT: Final = b"S"
+"""name: a snapshot."""
+UNNAMED_SNAPSHOT: Final = b"U"
+"""snapshot ID: a snapshot that is incomplete, temporary or deleted."""
+DROPPED_SNAPSHOT: Final = b"X"
+"""snapshot ID: marks a snapshot that has been removed."""
+SNAPSHOT_PAGE: Final = b"G"
+"""snapshot ID, page number: a part of the snapshot's inodes, names and slices."""
+SHARED: Final = b"H"
+"""ino, three numbers that identify a slice's data: how many files and snapshots refer to that data."""
+CAPTURED: Final = b"V"
+"""snapshot ID, a SHARED key: marks a slice that was removed or written while the snapshot was being taken."""
+RESTORE: Final = b"F"
+"""dir: marks a quota directory that is being filled from a snapshot or a backup."""
+CLONE: Final = b"K"
+"""source dir, clone dir: marks an existing quota directory that was cloned or restored from the source."""
+
+# ---- The trash
+
 TRASH: Final = b"t"
-TRASH_INDEX: Final = b"n"
-TRASH_NAME: Final = b"j"
-OLD_VERSION: Final = b"v"
-PURGED: Final = b"P"
+"""entry ID: the trash entry for a removed name."""
 TRASHED_QUOTA_DIR: Final = b"d"
+"""entry ID: the trash entry for a whole quota directory."""
+TRASH_INDEX: Final = b"n"
+"""dir, entry ID: an index of the TRASH entries by quota directory."""
+TRASH_NAME: Final = b"j"
+"""parent, name: the ID of the newest entry for a file that had this name."""
+OLD_VERSION: Final = b"v"
+"""dir, entry ID: an index of the files in the trash whose name was used and removed again later."""
+PURGED: Final = b"P"
+"""parent: the newest entry that was permanently deleted from the trash, among those of this directory."""
 
 
 def prefix(filesystem: int, partition: int) -> bytes:

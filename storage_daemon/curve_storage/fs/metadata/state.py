@@ -1,4 +1,10 @@
-"""The record that describes a partition as a whole: its clock, usage, leases and quota reservations."""
+"""The record that describes a partition as a whole, which every command reads and updates.
+
+Times are milliseconds on the *partition's clock*, by which sessions, leases and unlinked files expire. Only commands
+advance it, each by a few seconds at most, so neither an outage nor a wrong wall clock moves it far.
+
+A mount is identified by its *session* ID, and a quota directory by its inode number.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +14,17 @@ from curve_storage.fs.protocol.model import QuotaUsage
 
 
 class InodeLease(msgspec.Struct, array_like=True):
-    """A mount's lease on inodes of one quota directory.
+    """A write lease: a mount's exclusive right to change inodes of one quota directory locally.
+
+    The mount records the changes in its journal and sends them later. They must not fail then, so a share of the quotas
+    is set aside for the lease.
 
     Attributes:
-        last_seen: The time of the last renewal, on the partition's clock.
-        bytes, files: The lease's share of the quotas. See `LeaseGrant`.
-        used_bytes, used_files: How much of the share its journal has used.
-        reinstated: Whether the lease had expired, and only keeps other mounts away until its journal has been applied.
-            Its inodes may be cached under read leases. See `leases.reinstate`.
+        last_seen: The time of the last renewal.
+        bytes, files: The size of the share.
+        used_bytes, used_files: How much of the share the journal has used.
+        reinstated: Whether the lease had expired, and was put back to keep other mounts away until its late journal has
+            been applied. It allows no new changes.
     """
 
     session: int
@@ -29,7 +38,12 @@ class InodeLease(msgspec.Struct, array_like=True):
 
 
 class Reservation(msgspec.Struct, array_like=True):
-    """Quota that a session has reserved in a quota directory. `last_seen` is its last renewal, in partition time."""
+    """Quota that is set aside for writes that a mount has acknowledged to applications, but has not sent yet.
+
+    Attributes:
+        last_seen: The time of the last renewal.
+        recalled: Whether another request needs the quota. The reservation can then no longer be renewed.
+    """
 
     session: int
     quota_dir: int
@@ -39,12 +53,16 @@ class Reservation(msgspec.Struct, array_like=True):
 
 
 class Capture(msgspec.Struct, array_like=True):
-    """A snapshot that is being taken. Times are on the partition's clock.
+    """A snapshot that is being taken.
+
+    It first pauses the writers to fix its point in time, then resumes them, and then copies the metadata. Until it is
+    complete, the slices that files remove are kept for it. Resuming sets both times below to 0. If the client crashes
+    before that, the pause ends at these times.
 
     Attributes:
-        quota_dir: Its source, or 0 for the whole partition. Slices that are removed from the source are kept.
-        no_leases_until: The time until which no leases are granted in the source.
-        frozen_until: The time until which mounts cannot change any file.
+        quota_dir: The directory of which the snapshot is taken, or 0 for the whole partition.
+        no_leases_until: The time until which no write leases are granted there.
+        frozen_until: The time until which mounts cannot change any file. Only a snapshot of several partitions sets it.
     """
 
     quota_dir: int
@@ -57,26 +75,29 @@ class Capture(msgspec.Struct, array_like=True):
         return not self.no_leases_until
 
     def covers(self, quota_dir: int) -> bool:
+        """Return whether the snapshot includes a quota directory."""
         return self.quota_dir in (0, quota_dir)
 
 
 class PartitionState(msgspec.Struct, array_like=True):
-    """The state of a partition, which every command reads and updates.
+    """The settings, counters and leases of a partition.
 
     Attributes:
-        retention_ms: How long unreferenced inodes and objects are kept. See `FormatPartition`.
-        ino_counter: The counter part of the highest inode number that has been allocated.
-        clock: The partition's clock, in milliseconds, by which sessions, leases and unlinked files expire. Only
-            commands advance it, each by at most MAX_TICK_MS, so neither an outage nor a wrong wall clock moves it far.
+        retention_ms: How long deleted files and unreferenced objects are kept before garbage collection removes them.
+        ino_counter: The low bits of the highest inode number allocated. The high bits are the partition's number.
+        clock: The partition's clock.
         wall: The leader's wall-clock time at the last command, in milliseconds.
         usage: The file system's quota. It includes the last reported usage of the other partitions.
         dropped: Whether the partition was deleted. This record remains, so that no delayed command recreates it.
-        last_lease_id: The ID of the newest lease.
+        last_lease_id: The ID of the newest write lease or read lease.
+        leases: The write leases, by their IDs. Read leases are stored under a key of their own.
         trash_retention_ms: How long removed files stay in the trash, or 0 if they bypass it.
         last_trash_id: The ID of the newest trash entry.
         captures: The snapshots that are being taken, by their IDs.
-        has_shared: Whether a snapshot has ever been begun. Until then, no slice can be shared.
-        last_revoked_ticket: The highest ticket of any `RevokeName` command.
+        has_shared: Whether a snapshot has ever been begun. Until then no file shares data with a snapshot or a clone,
+            so commands need not look that up.
+        last_revoked_ticket: The highest ticket of a referral that this partition has given up. A ticket numbers the
+            referrals in the order of their creation, so this lets the partition recognize a delayed command.
         encrypted: Whether the data of all slices must be encrypted.
     """
 

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator
 
 from curve_storage.aio.pacing import cooperatively
-from curve_storage.fs.metadata import consistency, keys, sessions
+from curve_storage.fs.metadata import keys, sessions, traversal
 from curve_storage.fs.metadata.partition import KeyReader, Partition
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.wire.inventory import Inventory, InventoryRequest, PartitionInventory
@@ -37,7 +37,7 @@ async def describe_partition(partition: Partition) -> PartitionInventory:
     """
     mounts = []
     ended = []
-    async for key, _ in cooperatively(consistency.iter_pairs(partition, keys.SESSION)):
+    async for key, _ in cooperatively(traversal.iter_pairs(partition, keys.SESSION)):
         (number,) = keys.unpack(key, 1)
         if (session := sessions.load(partition, number)).is_maintenance:
             continue

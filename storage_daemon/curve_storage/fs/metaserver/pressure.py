@@ -1,14 +1,13 @@
 """Keep the quota directories with the most metadata from filling a metaserver, which would stop all the others.
 
-The leader of a copyset applies these rules before it proposes a command. Its followers report how full their disks are
-in the *notice*, a number that each of their Raft frames carries.
+A disk's *pressure* is 0 until it is nearly full, and rises to 100 as the rest is used. Under pressure, each quota
+directory has a limit on the bytes that it takes on the metaserver (`directory_limit`). A directory above that limit:
 
-*Pressure* is 0 until a disk is nearly full, and rises to 100 as the rest is used. A disk *lacks headroom* if it is the
-node's boot disk, and more metadata would bring the kubelet close to evicting pods.
+- cannot get new files, attributes or snapshots (`find_exceeding`),
+- can still write to its existing files, unless the records of those writes alone exceed the limit (`is_fragmented`),
+- is exempt if it is the only one on the metaserver (`has_neighbours`).
 
-Under pressure, a request is refused if it would make a quota directory grow (`find_exceeding`) that is already above
-`directory_limit`, unless that directory is the only one (`has_neighbours`). Writes to its existing files are refused
-only if it `is_fragmented`. While a disk is full or lacks headroom, `when_full` applies to all directories instead.
+The leader of a copyset applies these rules before it proposes a command.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops.trash_shares import metaserver_bytes
 from curve_storage.fs.metadata.partition import KeyReader, Partition, decode_quota_dir
 from curve_storage.fs.metaserver.inventory import iter_prefixes
-from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.protocol.model import QuotaDirectory
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand
@@ -40,37 +38,8 @@ from curve_storage.fs.protocol.requests.traits import WhenFull
 GrowingRequest = Command | GetWriteBudget | WatchLease
 """The requests that can add metadata, or that permit a mount to do so."""
 
-LACKS_HEADROOM: Final = 1
-"""The notice of a disk that lacks headroom. All other notices are even. See `notice_of`."""
 _MAX_EXAMINED: Final = 64
-"""`has_neighbours` is true if a partition has this many quota directories, even if they are in the trash."""
-
-
-def notice_of(store: MetaStore) -> int:
-    """Return the number with which a metaserver tells the others, in its Raft messages, how full its disk is.
-
-    A follower cannot refuse a log entry, so the leader must keep it from filling a boot disk, which the node needs too.
-    Any other follower just pauses when no space at all is left, and the rest of the copyset continues without it.
-
-        Disk                                            Notice           Effect on the leader
-        A boot disk that lacks headroom                 LACKS_HEADROOM   It acts as if its own disk were full.
-        A boot disk that is not full                    2 * pressure     It limits the largest quota directories.
-        A boot disk that is full, but has headroom      0                None, as for a disk of its own.
-        A disk of the metaserver's own                  0                None.
-
-    `store.full` does not mean that no space is left: it is already set when the free space falls below the reserve.
-    """
-    if store.lacks_headroom:
-        return LACKS_HEADROOM
-    return store.pressure << 1 if store.is_node_disk and not store.full else 0
-
-
-def highest(store: MetaStore, notices: Iterable[int]) -> int:
-    """Return how close to full the fullest disk is, from 0 to 100, among this one and those of other metaservers.
-
-    `notices` are the numbers that the others have reported (see `notice_of`), and the scale is `MetaStore.pressure`.
-    """
-    return max([store.pressure, *(each >> 1 for each in notices)])
+"""The most quota directories of a partition that `has_neighbours` reads. With that many, it assumes a neighbour."""
 
 
 def directory_limit(used: int, pressure: int) -> int:
@@ -103,10 +72,10 @@ def find_exceeding(partition: Partition, request: GrowingRequest, limit: int) ->
 def is_fragmented(partition: Partition, quota_dir: int, limit: int) -> bool:
     """Return whether the metadata that locates a quota directory's written data takes more than `limit` bytes.
 
-    Each write adds a slice record, so many small writes can fill a metaserver without creating any file. The counter
-    `slice_records` is the size of those records in bytes.
+    Each write adds a slice, so many small writes can fill a metaserver without creating any file.
     """
-    return partition.space(quota_dir).slice_records > limit
+    bytes_in_slice_records = partition.space(quota_dir).slice_records
+    return bytes_in_slice_records > limit
 
 
 def has_neighbours(stores: Iterable[KeyReader], filesystem: int, quota_dir: int) -> bool:
@@ -127,17 +96,20 @@ def _find_neighbour(stores: Iterable[KeyReader], filesystem: int, quota_dir: int
     for store in stores:
         for prefix in iter_prefixes(store):
             found = store.scan(prefix + keys.QUOTA_DIR, prefix + keys.prefix_end(keys.QUOTA_DIR), _MAX_EXAMINED)
-            # A partition's key prefix begins with the ID of its file system. In another one, the same inode number is a
-            # different directory, and 0 matches none.
-            own = quota_dir if int.from_bytes(prefix[:4]) == filesystem else 0
+            if len(found) == _MAX_EXAMINED:
+                return True
+            # A partition's key prefix begins with the ID of its file system.
+            in_other_filesystem = int.from_bytes(prefix[:4]) != filesystem
             directories = (decode_quota_dir(value) for _, value in found)
-            if len(found) == _MAX_EXAMINED or any(each.is_attached and each.ino != own for each in directories):
+            # A directory is not attached while it is in the trash or is being restored.
+            if any(each.is_attached and (in_other_filesystem or each.ino != quota_dir) for each in directories):
                 return True
     return False
 
 
 def _growing_directory(partition: Partition, request: GrowingRequest) -> int:
     """Return the inode number of the quota directory to which a request adds metadata, or 0 if there is none."""
+    # The commands that run even on a full disk are not restricted.
     if isinstance(request, BaseCommand) and when_full(request) is WhenFull.RUN:
         return 0
     match request:

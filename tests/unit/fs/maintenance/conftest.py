@@ -11,7 +11,7 @@ from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.fs.maintenance import garbage, policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.metadata import consistency
+from curve_storage.fs.metadata import consistency, traversal
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.base import RequestHeader
@@ -63,7 +63,7 @@ class Maintenance:
         """Return the size of each object in the store, by name."""
         return {f"{path.parent.name}/{path.name}": path.stat().st_size for path in self.world.store.glob("*/*")}
 
-    def problems(self) -> list[consistency.Problem]:
+    def problems(self) -> list[traversal.Problem]:
         partitions = [Partition(self.world.engine, 1, each.number) for each in self.world.filesystem.partitions]
         return [problem for each in partitions for problem in consistency.find_problems(each)]
 

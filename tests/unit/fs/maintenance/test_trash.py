@@ -13,8 +13,8 @@ import pytest
 from curve_storage.errors import AlreadyExists, FailedPrecondition
 from curve_storage.fs.admin import paths
 from curve_storage.fs.maintenance import trash
+from curve_storage.fs.metadata.ops import tenant_trash
 from curve_storage.fs.metadata.ops import trash as rules
-from curve_storage.fs.metadata.ops import trash_shares
 from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol.model import ROOT_INO, Slice, SpaceUsage
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
@@ -115,7 +115,7 @@ async def test_nearly_full_store_purges_only_what_it_needs_and_leaves_each_share
 async def test_frequent_requests_do_not_add_up_the_trash(
     worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trash_shares, "_by_tenant", add_up := Mock(wraps=trash_shares._by_tenant))
+    monkeypatch.setattr(tenant_trash, "measure", add_up := Mock(wraps=tenant_trash.measure))
     await create(worker, claim, "a", remove=True)
     await worker.do(ReportStore(10_000, 0, 10_000))
     await worker.ask(DescribePartition())

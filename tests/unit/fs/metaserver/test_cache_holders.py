@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.fs.metaserver import cache_holders, state_machine
+from curve_storage.fs.metaserver import cached_inodes, state_machine
 from curve_storage.fs.metaserver.state_machine import ReplicaContext
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes
@@ -246,7 +246,7 @@ def test_only_the_journal_of_an_expired_lease_waits_for_readers(leader: Leader, 
 
 
 def test_mount_that_has_read_too_many_inodes_holds_all(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cache_holders, "MAX_HELD_INODES", 1)
+    monkeypatch.setattr(cached_inodes, "MAX_HELD_INODES", 1)
     leader.read(GetInode(ROOT_INO))
     leader.read(GetInode(leader.file))
     assert not leader.chmod()

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from curve_storage.fs.admin import dump
-from curve_storage.fs.metadata import consistency, keys
+from curve_storage.fs.metadata import consistency, keys, traversal
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import InodeLease
 from curve_storage.fs.metaserver import exports
@@ -93,11 +93,11 @@ def test_consistency_check_finds_injected_damage(filled: Any, said: str) -> None
     filled.machine.kv_store.write({keys.prefix(1, 0) + key: value for key, value in DAMAGE[said](view(filled)).items()})
     found = list(consistency.find_problems(view(filled)))
     assert any(said in what for _, what in found), found
-    consistency.find_paths(view(filled), {node for node, _ in found})
+    traversal.find_paths(view(filled), {node for node, _ in found})
 
 
 def test_inode_numbers_are_resolved_to_paths(filled: Any) -> None:
-    assert consistency.find_paths(view(filled), {ROOT_INO, BELOW, REMOVED}) == {
+    assert traversal.find_paths(view(filled), {ROOT_INO, BELOW, REMOVED}) == {
         ROOT_INO: b"/",
         BELOW: b"/tree/folder/below",
     }

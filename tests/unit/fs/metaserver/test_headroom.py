@@ -17,7 +17,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
 from curve_storage.fs.admin import dump
 from curve_storage.fs.metadata.ops import trash_shares
-from curve_storage.fs.metaserver import pressure
+from curve_storage.fs.metaserver import member_disks
 from curve_storage.fs.metaserver.replica_store import MetaStore
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
@@ -91,9 +91,9 @@ def test_leader_refuses_growth_for_a_member_without_headroom(tmp_path: Path, mon
     _, follower = service(16, {})
     leader, host = service(40, {2: follower.notice()})
     assert follower.notice() and not host.notice()
-    assert leader._is_full(1) and not leader._is_full(2)
-    host.notices[2] = pressure.notice_of(store_on(tmp_path, monkeypatch, 16, 0.9))
-    assert leader._is_nearly_full(1) and not leader._is_full(1) and not leader._is_nearly_full(2)
+    assert leader._disks.is_full(1) and not leader._disks.is_full(2)
+    host.notices[2] = member_disks.notice_of(store_on(tmp_path, monkeypatch, 16, 0.9))
+    assert leader._disks.is_nearly_full(1) and not leader._disks.is_full(1) and not leader._disks.is_nearly_full(2)
 
 
 @pytest.mark.parametrize(("free", "used", "expected"), [(16, 80, 0), (8, 72, 42), (1, 80, 100)])
@@ -102,7 +102,7 @@ def test_own_disk_of_a_metaserver_is_nearly_full_at_85_percent_and_does_not_limi
 ) -> None:
     store = store_on(tmp_path, monkeypatch, free, used, own=False)
     assert store.pressure == pytest.approx(expected, abs=1) and bool(store.pressure) == bool(expected)
-    assert not pressure.notice_of(store)
+    assert not member_disks.notice_of(store)
 
 
 async def test_images_alone_do_not_make_a_boot_disk_nearly_full(
@@ -111,7 +111,7 @@ async def test_images_alone_do_not_make_a_boot_disk_nearly_full(
     async def is_nearly_full(free: int, used: float) -> bool:
         await (store := store_on(tmp_path, monkeypatch, free, used)).housekeeping()
         host: Any = SimpleNamespace(notices={})
-        return MetaService(host, {}, store, SystemClock())._is_nearly_full(1)
+        return MetaService(host, {}, store, SystemClock())._disks.is_nearly_full(1)
 
     steps = [(30, 20), (18, 20), (16, 20), (15, 20.4), (15, 20.6), (20, 20.6)]
     assert [await is_nearly_full(*each) for each in steps] == [False, False, False, False, True, False]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.fs.metadata import consistency
+from curve_storage.fs.metadata import consistency, traversal
 from curve_storage.fs.metadata.ops import locks
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import model
@@ -46,7 +46,7 @@ def tree(replica: Any, name: bytes, max_bytes: int = 0, max_files: int = 0) -> i
     return int(replica.ask(Lookup(ROOT_INO, name)).inode.ino)
 
 
-def problems(replica: Any) -> list[consistency.Problem]:
+def problems(replica: Any) -> list[traversal.Problem]:
     return list(consistency.find_problems(Partition(replica.machine.kv_store, 1, 0)))
 
 

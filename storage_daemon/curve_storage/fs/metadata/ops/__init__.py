@@ -15,5 +15,5 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `stores`: the table of object stores, and the search for files to move to the cold store.
 - `store_space`, `reclaimable`, `space_reports`: how much of the object store is free, and how much can be freed.
 - `write_budgets`, `snapshot_overuse`, `snapshot_space`: what keeps one quota directory from filling the store.
-- `store_shortage`, `trash_shares`: whose trash is purged when the store is short of space.
+- `store_shortage`, `trash_shares`, `tenant_trash`: whose trash is purged when the store is short of space.
 """

@@ -8,7 +8,7 @@ positions while listings proceed upwards, so a listing never reaches entries tha
 Partition 0 has the real root directory, and every other partition an invisible one for its own quota directories. A
 *referral* is an entry of the real root that stands for a quota directory in another partition (see `referrals`).
 
-An inode that loses its last name is not removed here, because a mount may have it open. `unlinked_inodes.retain` queues it instead.
+An inode that loses its last name is not removed here, because a mount may have it open. It is queued instead.
 Each name of a file counts as one file towards the quotas, and its bytes count once. A file without a name counts only
 while it is open, which `file_charges.charge_unlinked` records in `open_unlinked`.
 

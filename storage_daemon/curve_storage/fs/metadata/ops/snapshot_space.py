@@ -1,30 +1,19 @@
-"""Add up what the snapshots of a quota directory hold. `fs.snapshots.admission` compares that with the limits.
+"""Add up the cost of a quota directory's snapshots, from which a client decides whether it may have another one.
 
-Snapshots cost space when the files overwrite or delete data that a snapshot still refers to. That cost remains after
-the quota directory has been deleted. It then counts for the clone that inherits it (see `successors`), and for the
-directory's tenant, which is usually a namespace (see `trash_shares`).
+Snapshots cost space when the files overwrite or delete data that a snapshot still refers to. Three limits apply:
 
-A quota directory's `SpaceUsage` has these figures:
+1. The directory's own limit, a multiple of its size.
+2. A limit for the snapshots of deleted directories, which outlive their sources. It applies to each *tenant*, which is
+   usually a namespace.
+3. The space that is left in the object store.
 
-    live                What applications can read in its files.
+These counters of a directory's `SpaceUsage` are used:
+
+    live                The data that applications can read in its files.
     borrowed            The data of its files that another directory owns, because this one is a clone.
-    shared              Its own slices that both its files and snapshots or clones refer to.
-    held                Its own slices that snapshots refer to, and its files no longer do.
+    shared              Its own data that both its files and snapshots or clones refer to.
+    held                Its own data that snapshots refer to, and its files no longer do.
     snapshot_metadata   The snapshots' own records.
-    held_bytes          The cost of its snapshots: `held + snapshot_metadata + max(0, shared - live)`.
-
-The last term covers partly overwritten or truncated slices, to which the files still refer. If a file of 10 MiB is
-truncated to 4 MiB after a snapshot, `held` is 0, `shared` is 10 MiB and `live` is 4 MiB, so the term is 6 MiB.
-
-The admission check refuses another snapshot in three cases. `reply` is the result of `describe`, and `reply.held` is
-the directory's `held_bytes`, not its `held`.
-
-- `reply.held` plus `inherited`, the cost of the clone's deleted sources, exceeds the directory's limit.
-- `held_by_deleted`, the total for the tenant's deleted directories, exceeds `deleted_limit`. That limit is left at
-  None, which skips the check, if the directory has no size or its own limit already covers the total.
-- `reply.held + min(reply.held, unshared)` exceeds `store_room`, the store's free space plus the space by which it can
-  grow. The next snapshot is expected to cost as much again, but it can only come to hold the `unshared` data, to which
-  no snapshot or clone refers yet.
 """
 
 from __future__ import annotations
@@ -33,44 +22,65 @@ import errno
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import reclaimable, store_space, successors, trash_entries
-from curve_storage.fs.metadata.ops.trash_shares import tenant_of
+from curve_storage.fs.metadata.ops.tenant_trash import tenant_of
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
-from curve_storage.fs.protocol.model import QuotaDirectory
+from curve_storage.fs.protocol.model import QuotaDirectory, SpaceUsage
 from curve_storage.fs.protocol.requests.snapshots import SnapshotSpaceReply
 from curve_storage.model.snapshot_space import limit_of
 
 
 def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
-    """Return how much space the snapshots of a quota directory hold and may hold. Fails with ENOENT if it is gone."""
+    """Return what the snapshots of a quota directory cost and may cost. Fails with ENOENT if it is gone."""
     directory = partition.get_quota_dir(ino) or fail(errno.ENOENT)
-    own = partition.space(ino)
-    unshared = max(0, own.live - own.shared - own.borrowed)
-    reply = SnapshotSpaceReply(directory=directory, held=own.held_bytes, unshared=unshared)
-    # Subtract what the directory still reads from its deleted sources, because its quota already covers that.
-    # `borrowed` also includes data of sources that still exist, in which case `inherited` comes out too low.
-    reply.inherited = max(0, successors.inherited_bytes(partition, directory) - own.borrowed)
-    if (room := store_space.room(partition)) is not None:
-        # Adding up the space that the worker could free reads every quota directory, so it is done only if it can
-        # matter. The admission check never asks for more room than twice the held bytes.
-        reply.store_room = room if 2 * reply.held <= room else room + reclaimable.recoverable_bytes(partition)
+    usage = partition.space(ino)
+    cost = usage.held_bytes
+    reply = SnapshotSpaceReply(
+        directory=directory,
+        held=cost,
+        unshared=max(0, usage.live - usage.shared - usage.borrowed),
+        inherited=_inherited_cost(partition, directory, usage),
+        store_room=_available_in_store(partition, cost),
+    )
     # A directory without a size has no limit on its snapshots.
-    if not directory.usage.max_bytes:
-        return reply
-    tenant = tenant_of(ino, directory)
-    for each in _deleted(partition):
-        if tenant_of(each.ino, each) == tenant:
-            usage = partition.space(each.ino)
-            # `shared` counts too for a directory in the trash, because it becomes held when the directory is purged.
-            # `held_bytes` is not used here, because it already includes a part of `shared`.
-            reply.held_by_deleted += usage.held + usage.shared + usage.snapshot_metadata
-    # The tenant's limit is the sum of the limits of its existing directories, including this one. Computing it reads
-    # every quota directory, and is unnecessary while this directory's limit alone is enough.
-    if reply.held_by_deleted > _limit_of(directory):
-        existing = (decode_quota_dir(value) for _, value in partition.scan_prefix(keys.QUOTA_DIR))
-        reply.deleted_limit = sum(
-            _limit_of(each) for each in existing if each.is_attached and tenant_of(each.ino, each) == tenant
-        )
+    if directory.usage.max_bytes:
+        tenant = tenant_of(ino, directory)
+        reply.held_by_deleted = _cost_of_deleted(partition, tenant)
+        # The tenant's limit includes that of this directory, and computing it reads every quota directory. So it is
+        # left at None, which skips the check, while this directory's limit alone is enough.
+        if reply.held_by_deleted > _limit_of(directory):
+            reply.deleted_limit = _limit_of_tenant(partition, tenant)
     return reply
+
+
+def _inherited_cost(partition: Partition, clone: QuotaDirectory, usage: SpaceUsage) -> int:
+    """Return what the snapshots of a clone's deleted sources cost, which counts towards the clone's own limit.
+
+    For example, they keep 10 GiB, of which the clone still borrows 7 GiB. Its quota covers those, so 3 GiB remain. The
+    result is too low if the clone also borrows from a source that still exists, because `borrowed` is a single sum.
+    """
+    return max(0, successors.inherited_bytes(partition, clone) - usage.borrowed)
+
+
+def _available_in_store(partition: Partition, cost: int) -> int | None:
+    """Return the bytes that the store can still accept, or None if that is unknown."""
+    if (room := store_space.room(partition)) is None:
+        return None
+    # The client demands room for at most twice the cost. Adding what the maintenance worker could free reads every
+    # quota directory, so that is skipped if the room suffices anyway.
+    return room if room >= 2 * cost else room + reclaimable.recoverable_bytes(partition)
+
+
+def _cost_of_deleted(partition: Partition, tenant: str) -> int:
+    """Return what the snapshots of a tenant's deleted quota directories cost."""
+    usages = [partition.space(each.ino) for each in _deleted(partition) if tenant_of(each.ino, each) == tenant]
+    # A directory in the trash still has its files. Their `shared` data will become `held` when it is purged.
+    return sum(usage.held + usage.shared + usage.snapshot_metadata for usage in usages)
+
+
+def _limit_of_tenant(partition: Partition, tenant: str) -> int:
+    """Return the limit for a tenant's deleted quota directories: the sum of the limits of its existing ones."""
+    directories = (decode_quota_dir(value) for _, value in partition.scan_prefix(keys.QUOTA_DIR))
+    return sum(_limit_of(each) for each in directories if each.is_attached and tenant_of(each.ino, each) == tenant)
 
 
 def _limit_of(directory: QuotaDirectory) -> int:

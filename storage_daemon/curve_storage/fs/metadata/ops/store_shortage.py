@@ -21,6 +21,7 @@ from curve_storage.fs.metadata.ops import (
     other_partitions,
     reclaimable,
     store_space,
+    tenant_trash,
     trash_shares,
 )
 from curve_storage.fs.metadata.partition import Partition
@@ -69,7 +70,7 @@ def _tenant_of_file(partition: Partition, session: int, ino: int) -> str:
     if len(quota_dirs) != 1:
         return _UNKNOWN_TENANT
     (quota_dir,) = quota_dirs
-    return trash_shares.tenant_of(quota_dir, partition.get_quota_dir(quota_dir))
+    return tenant_trash.tenant_of(quota_dir, partition.get_quota_dir(quota_dir))
 
 
 def _can_free_space(partition: Partition, tenant: str) -> bool:

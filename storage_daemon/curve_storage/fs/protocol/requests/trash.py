@@ -1,4 +1,8 @@
-"""Requests that list, restore and purge the trash."""
+"""Requests that list, restore and purge the trash.
+
+An *entry* of the trash stands for one removed name, or for one deleted quota directory. To *purge* an entry is to
+delete it permanently. It *expires*, and is purged, when it has been in the trash for the retention time.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class TrashReply(Reply):
 
 
 class ExpireTrashReply(Reply):
-    """The number of purged trash entries, and whether a lack of space purged them before they expired."""
+    """The number of entries that were purged, and whether that happened `early`, because their space was needed."""
 
     purged: int = 0
     early: bool = False
@@ -56,7 +60,10 @@ class RestoreTrash(BaseCommand[Reply], tag=53):
     Fails with ESTALE if the entry no longer exists, and otherwise as link(2) does.
 
     Attributes:
-        mtime: The modification time to give a directory, or None to leave it.
+        id: The ID of the entry.
+        parent, name: The directory and the name that the inode gets.
+        time: The present time.
+        mtime: If the inode is a directory, the modification time to give it, or None to leave that.
         keep_parent_mtime: Leave the parent's modification time, because the parent has just been restored too.
     """
 
@@ -83,11 +90,14 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
 
 class ListTrash(BaseQuery[TrashReply], tag=84):
-    """Return one page of the trash entries whose ID is greater than `after`.
+    """Return one page of the trash, or of the list of directories that have lost files from it.
 
-    Purging deletes an entry's file, but each directory keeps a record of the newest entry that was purged from it. That
-    is enough for a restore from the trash to tell that it may be incomplete. With `purged`, return these records
-    instead, for the directories whose inode number is greater than `after`.
+    A restore of a directory needs the second list to warn that it may be incomplete. For this purpose, each directory
+    remembers the last of its entries that was purged. That file itself is gone.
+
+        `purged`   Entries in the reply                        `after`
+        False      those that can be restored                  the last entry ID of the previous page
+        True       the last purged entry of each directory     the last directory (`parent`) of the previous page
     """
 
     after: Number = 0
