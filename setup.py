@@ -42,7 +42,8 @@ HOT = {
     "fs.client.read_cache": "cache inodes policy",
     "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
     "fs.metadata": "keys partition queries",
-    "fs.metadata.ops": "attributes content directories file_charges journaled leases preallocation slices zeroing",
+    "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled leases preallocation"
+    " slices zeroing",
     "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges recent_listings replies",
     "fuse": "abi buffers dispatch request session statistics",
     "model": "cluster_clock",

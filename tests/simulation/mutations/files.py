@@ -292,14 +292,14 @@ def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A lease is granted more space and inodes than the quota has left", FILES, "quotas")
 def leases_exceed_the_quota(patch: pytest.MonkeyPatch) -> None:
-    original = leases._renew
+    original = leases.renew
 
     def renew(*given: Any) -> Any:
         grant = original(*given)
         grant.bytes = grant.files = 1 << 30
         return grant
 
-    patch.setattr(leases, "_renew", renew)
+    patch.setattr(leases, "renew", renew)
 
 
 @mutation("A write that the quota refuses is reported as stored", FILES, "quotas")

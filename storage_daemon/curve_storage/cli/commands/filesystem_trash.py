@@ -17,7 +17,7 @@ from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin.lifecycle import admin_access
-from curve_storage.fs.maintenance import trash
+from curve_storage.fs.maintenance import deletions, trash, undelete
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.trash import ListTrash, SetTrashRetention
@@ -85,7 +85,7 @@ def restore(
     ] = None,
     max_gap: Annotated[
         float, typer.Option(min=0, help="Removals at most this many seconds apart count as one deletion.")
-    ] = trash.DEFAULT_MAX_GAP,
+    ] = deletions.DEFAULT_MAX_GAP,
     skip_existing: Annotated[
         bool, typer.Option("--skip-existing", help="If some paths exist again, restore the other files next to them.")
     ] = False,
@@ -97,19 +97,19 @@ def restore(
     """
     source = _absolute(path)
 
-    async def work(cluster: Cluster) -> tuple[trash.RestoreReport, list[trash.TrashItem]]:
+    async def work(cluster: Cluster) -> tuple[undelete.RestoreReport, list[trash.TrashItem]]:
         async with open_session(cluster, name) as session:
             listed = await trash.list_items(session.metadata)
-            items = trash.find_deletion(listed, source, first_id, last_id, max_gap)
+            items = deletions.find_deletion(listed, source, first_id, last_id, max_gap)
             if not items:
                 raise NotFound(
                     "the trash has nothing at this path",
                     where=path,
                     todo=f"See `curve fs trash list {shell_word(name)}`",
                 )
-            purged = await trash.find_purged(session.metadata, listed, source, first_id, last_id, max_gap)
+            purged = await deletions.find_purged(session.metadata, listed, source, first_id, last_id, max_gap)
             with progress_bar("restoring") as update:
-                report = await trash.restore(
+                report = await undelete.restore(
                     session.metadata, items, source, _absolute(to or path), update, skip_existing=skip_existing
                 )
             return report, purged

@@ -6,7 +6,8 @@ Every step is a conditional metadata command, so several callers at once, or a c
 - `view`: reads a partition as of one point in time.
 - `policy`: decides which slices of a chunk to rewrite, without I/O. `compactor` rewrites them.
 - `garbage`: deletes unlinked files and the objects of removed slices.
-- `trash`: lists, restores and purges deleted files and quota directories.
+- `trash`: lists and purges deleted files and quota directories. `deletions` finds those that were deleted together,
+  and `undelete` restores them.
 - `orphans`: deletes objects that were uploaded but never committed. `references` reads the slices for it, and
   `bloom_filter` bounds its memory.
 - `drain`, `tiering`: move the objects of a draining store, and unchanged files, to another store.

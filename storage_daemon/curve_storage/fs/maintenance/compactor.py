@@ -117,6 +117,14 @@ async def chunk_indexes(metadata: MetadataClient, ino: int) -> AsyncIterator[int
         index = reply.chunk + 1
 
 
+def _may_need_compaction(inode: Inode) -> bool:
+    """Return whether a file may have slices to merge, or inline data that must move to the object store."""
+    has_had_several_slices = inode.last_slice_seq > 1
+    # A single slice can be inline only if it is this short, and must move only if it ends beyond this offset.
+    may_have_to_move = inode.stored_bytes <= INLINE_LIMIT < inode.size
+    return has_had_several_slices or may_have_to_move
+
+
 class Compactor:
     """Compacts files by rewriting their visible data as new objects, within one maintenance session.
 
@@ -127,8 +135,9 @@ class Compactor:
     def __init__(self, session: MaintenanceSession, bandwidth: TokenBucket) -> None:
         self._session = session
         self._metadata = metadata = session.metadata
-        # The last argument is the generation, which keeps the object names of a mount's successive processes apart.
-        self._objects = SliceStore(session.stores, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
+        monitor = StallMonitor(metadata.clock, session.filesystem.name)
+        # The generation numbers the successive processes of a mount. A maintenance session has only one.
+        self._objects = SliceStore(session.stores, metadata, monitor, generation=0)
         self.bandwidth = bandwidth
         self._blocks = asyncio.Semaphore(_MAX_CONCURRENT_BLOCKS)
         self._uploads = TaskSet(ignore_exception)
@@ -144,11 +153,7 @@ class Compactor:
         totals = CompactionTotals()
         async for inode in paths.walk_files(self._metadata, root):
             totals.files += 1
-            # A file that has only ever had one slice (`last_slice_seq`) has nothing to merge. It needs work only if the
-            # slice is *temporarily inline*: inline, but ending beyond the file's first INLINE_LIMIT bytes. Such data
-            # must move to the object store. The inode shows only whether the data is that short and the file that long.
-            may_be_temporarily_inline = inode.stored_bytes <= INLINE_LIMIT < inode.size
-            if inode.last_slice_seq > 1 or may_be_temporarily_inline:
+            if _may_need_compaction(inode):
                 async for index in chunk_indexes(self._metadata, inode.ino):
                     await self._compact_completely(inode, index, Conditions(threshold, idle=True), totals)
                     on_progress(totals)
@@ -217,28 +222,34 @@ class Compactor:
         # This number becomes part of the object names, and counts how often the data has been compacted.
         version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
         targets = [Slice(start, end - start, self._objects.allocate(store, version)) for start, end in plan.ranges]
-        # While this is True, the file may refer to the new objects, so they must not be deleted. It stays True if the
-        # reply is lost. If no exception occurs, the outcome is known, and it says whether the commit has succeeded.
-        may_be_committed = False
+        may_be_in_use = False
         try:
             added = await self._copy_all(chunk, plan, targets)
-            if added is not None:
-                removed = [seq for seq, _ in plan.removed]
-                command = Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
-                may_be_committed = True
-                reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY))
-                may_be_committed = not reply.errno
-            return may_be_committed
+            if added is None:
+                return False
+            removed = [seq for seq, _ in plan.removed]
+            command = Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
+            # From now on the file may refer to the new objects, even if no reply arrives.
+            may_be_in_use = True
+            reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY))
+            if reply.errno:
+                may_be_in_use = False
+                return False
+            return True
         finally:
             # This session will not commit the new objects from now on, so unused ones can be collected as orphans.
             self._objects.release(targets)
-            if not may_be_committed:
-                # Let the uploads end first, or they could create an object again after its deletion.
-                if self._uploads:
-                    await asyncio.wait(list(self._uploads), timeout=_CLEANUP_TIMEOUT)
-                with suppress(CurveError, TimeoutError):
-                    async with asyncio.timeout(_CLEANUP_TIMEOUT):
-                        await self._objects.delete((ino, each) for each in targets)
+            if not may_be_in_use:
+                await self._try_to_delete(ino, targets)
+
+    async def _try_to_delete(self, ino: int, unused: list[Slice]) -> None:
+        """Delete the objects of new slices that were not committed. If that fails, they remain as orphans."""
+        # Let the uploads end first, or they could create an object again after its deletion.
+        if self._uploads:
+            await asyncio.wait(list(self._uploads), timeout=_CLEANUP_TIMEOUT)
+        with suppress(CurveError, TimeoutError):
+            async with asyncio.timeout(_CLEANUP_TIMEOUT):
+                await self._objects.delete((ino, each) for each in unused)
 
     async def _copy_all(self, chunk: Chunk, plan: Plan, targets: list[Slice]) -> list[Slice] | None:
         """Fill the new slices with data. Return None if some of it has been overwritten and deleted meanwhile."""
@@ -269,16 +280,16 @@ class Compactor:
         if target.end <= INLINE_LIMIT and await self._keeps_small_files(inode):
             return self._objects.inline_slice(target.offset, await self._read(ino, plan, target.offset, target.end))
         assert target.objects is not None
-        # The whole slice is encrypted as one message. This is its cipher, or None in an unencrypted file system.
-        message = self._session.stores.new_slice_cipher()
+        # This is None in an unencrypted file system.
+        cipher = self._session.stores.new_slice_cipher()
         checksums = await gather_or_cancel(
-            self._copy_block(ino, plan, target, message, offset) for offset in range(0, target.length, OBJECT_SIZE)
+            self._copy_block(ino, plan, target, cipher, offset) for offset in range(0, target.length, OBJECT_SIZE)
         )
         objects = replace(target.objects, checksums=b"".join(checksums))
-        return replace(target, objects=objects, salt=message.salt if message else b"")
+        return replace(target, objects=objects, salt=cipher.salt if cipher else b"")
 
     async def _copy_block(
-        self, ino: int, plan: Plan, target: Slice, message: MessageCipher | None, offset: int
+        self, ino: int, plan: Plan, target: Slice, cipher: MessageCipher | None, offset: int
     ) -> bytes:
         """Upload the object that begins at an offset in a new slice, and return its checksums."""
         assert target.objects is not None
@@ -287,7 +298,7 @@ class Compactor:
         start, end = target.offset + offset, min(target.offset + offset + OBJECT_SIZE, target.end)
         async with self._blocks:
             await asyncio.sleep(self.bandwidth.take(end - start, self._metadata.clock.monotonic()))
-            data, checksums = encode_object(await self._read(ino, plan, start, end), message, offset)
+            data, checksums = encode_object(await self._read(ino, plan, start, end), cipher, offset)
             # A cancelled upload could still create its object, after the cleanup has tried to delete it.
             await asyncio.shield(self._uploads.spawn(self._session.stores.put(store, name, data)))
             note_progress()

@@ -28,7 +28,7 @@ from curve_storage.fs.metadata import dispatch, dump_import, keys, sessions
 from curve_storage.fs.metadata.keys import KeyRange
 from curve_storage.fs.metadata.ops import (
     directories,
-    leases,
+    journal_replay,
     quotas,
     read_leases,
 )
@@ -204,7 +204,7 @@ def _protect_late_journal(partition: Partition, session_id: int, command: Comman
     since. The reinstated lease keeps such commands away during the wait.
     """
     if isinstance(command, ReplayJournal) and reply.leased is not None and _is_blocked_by_read_lease(reply):
-        leases.reinstate(partition, session_id, command.lease, reply.leased.ino)
+        journal_replay.reinstate(partition, session_id, command.lease, reply.leased.ino)
 
 
 def _cache_reply(session: sessions.MountSession, header: RequestHeader, reply: Reply, encoded: bytes) -> None:

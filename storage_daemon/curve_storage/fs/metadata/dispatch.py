@@ -18,6 +18,7 @@ from curve_storage.fs.metadata.ops import (
     compaction,
     content,
     gc,
+    journal_replay,
     journaled,
     leases,
     locks,
@@ -218,7 +219,7 @@ def _run_mount_command(
                 locks.check_not_revoked(partition, command.ino, session_id)
             return content.set_write_error(partition, command)
         case ReplayJournal():
-            return leases.replay_journal(stored, partition, session, command)
+            return journal_replay.replay_journal(stored, partition, session, command)
         case AcquireLease():
             return leases.acquire_lease(partition, session, session_id, command)
         case ReleaseLeases():
@@ -232,7 +233,7 @@ def _run_mount_command(
         case ReleaseReadLease():
             return read_leases.release(partition, session_id, command.lease)
         case InvalidateInodes():
-            return leases.invalidate_inodes(partition, command)
+            return journal_replay.invalidate_inodes(partition, command)
         case SetLock():
             return locks.set_lock(partition, command, session_id)
         case CloseLocks():

@@ -307,14 +307,9 @@ class Partition:
             OSError: ENOSPC if `checked` and a quota is exceeded; ESTALE for growth in a deleted quota directory.
             LeaseConflictError: The change needs space that is promised to a lease or a reservation.
         """
-        if (
-            size > 0
-            and self.reserving_session
-            and (reserved := self.reservation(self.reserving_session, inode.quota_dir)) is not None
-        ):
-            # Growth that a reservation covers was checked when the reservation was made.
-            checked = checked and size > reserved.bytes
-            reserved.bytes = max(0, reserved.bytes - size)
+        if size > 0 and self.reserving_session and self._use_reservation(inode.quota_dir, size):
+            # The limits were checked when the reservation was made.
+            checked = False
         if inode.quota_dir:
             quota_dir = self.get_quota_dir(inode.quota_dir)
             if quota_dir is None:
@@ -322,20 +317,33 @@ class Partition:
                     fail(errno.ESTALE)
                 # Deleting the directory has already taken its whole usage off the file system's quota.
                 return
-            if checked and quota_dir.in_trash and (size > 0 or files > 0):
-                fail(errno.ESTALE)
-            # Too many deleted files stop a directory from growing. That must not fail writes that a mount has already
-            # acknowledged. Under a byte limit, their reservation has cleared `checked` above. Without one they have no
-            # reservation, so there only new files are refused.
-            limited = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0)
-            if checked and limited and self.has_too_much_deleted(quota_dir):
-                fail(errno.ENOSPC)
+            if checked:
+                self._check_may_grow(quota_dir, size, files)
             self._charge(quota_dir.usage, quota_dir.ino, size, files, checked)
             self.store_quota_dir(quota_dir)
             # A quota directory in the trash no longer counts towards the file system's quota.
             if quota_dir.in_trash:
                 return
         self._charge(self.state.usage, 0, size, files, checked)
+
+    def _use_reservation(self, quota_dir: int, size: int) -> bool:
+        """Take up to `size` bytes from the reservation of `reserving_session`, and return whether it had them all."""
+        reserved = self.reservation(self.reserving_session, quota_dir)
+        if reserved is None:
+            return False
+        is_covered = size <= reserved.bytes
+        reserved.bytes = max(0, reserved.bytes - size)
+        return is_covered
+
+    def _check_may_grow(self, quota_dir: QuotaDirectory, size: int, files: int) -> None:
+        """Fail if a quota directory would grow although it is in the trash, or has too many deleted files."""
+        if quota_dir.in_trash and (size > 0 or files > 0):
+            fail(errno.ESTALE)
+        # Writes that a mount has already acknowledged must not fail. Under a byte limit, they have a reservation and do
+        # not get here. Without one they cannot be told from other writes, so there only new files are refused.
+        may_be_refused = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0)
+        if may_be_refused and self.has_too_much_deleted(quota_dir):
+            fail(errno.ENOSPC)
 
     def _charge(self, usage: QuotaUsage, quota_dir: int, size: int, files: int, checked: bool) -> None:
         """Add to the usage of one quota and, if `checked`, enforce its limits. `quota_dir` is 0 for the file system."""

@@ -224,7 +224,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             return write_budgets.write_budget(partition, query.quota_dir)
         case GetSpace():
             # Only the first page, which has `first` 0, reports this, because its cost grows with the quota directories.
-            trash_due = not query.first and bool(trash.find_due(partition, query.disk_nearly_full)[0])
+            trash_due = not query.first and bool(trash.find_due(partition, query.disk_nearly_full).entries)
             return space_reports.describe(partition, query, trash_due=trash_due)
         case ListChangedChunks():
             return compaction.list_changed(partition, query)

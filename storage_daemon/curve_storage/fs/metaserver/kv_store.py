@@ -225,15 +225,15 @@ class FrozenView:
         """Return about `size` bytes of the first pairs in the ranges, and whether there are more. Raises Aborted."""
         cursor = self._require_open()
         found: list[Pair] = []
-        passed: bytes | None = None
+        previous_end: bytes | None = None
         with _translate_errors(self._path):
             for start, end in ranges:
-                # `passed` is the end of the previous range, and the cursor is at the first key after that. Seek only if
-                # this range begins before `passed` or after the cursor. Otherwise the cursor is already in place, and
-                # seeking would step over the same tombstones for every range.
-                if passed is None or start < passed or (cursor.valid() and cursor.key() < start):
+                # The cursor is at the first key after the previous range. If that is also the first key of this range
+                # or beyond, do not seek, because that would step over the same tombstones for every range.
+                follows_previous = previous_end is not None and start >= previous_end
+                if not follows_previous or (cursor.valid() and cursor.key() < start):
                     cursor.seek(start)
-                passed = max(start, end)
+                previous_end = max(start, end)
                 while cursor.valid() and (key := cursor.key()) < end:
                     if size <= 0:
                         return found, True

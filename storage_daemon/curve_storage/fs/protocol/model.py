@@ -128,25 +128,30 @@ def is_valid_preallocation(ranges: Ranges) -> bool:
 class SpaceUsage(msgspec.Struct, array_like=True):
     """The bytes that a file system or a quota directory stores, by the reason for which they are kept.
 
-    Data that several directories share is charged to one of them, its owner. See `fs.metadata.ops.sharing`.
+    Each byte of file data is in exactly one of these counters:
 
-    Attributes:
-        live: Data that applications can read. In a sparse file, overwritten data counts here until it is compacted.
-        hidden: Overwritten or truncated parts of slices, which compaction frees.
-        unlinked: Data of deleted files that no mount is known to have open.
-        trash: Data that can be restored from the trash.
-        garbage: Objects of removed slices that await deletion.
-        inline: The part of all the above that is in the metadata until compaction moves it to the object store.
-        trash_entries: The number of removed names in the trash.
-        held: Data that the owner's files no longer have, and that snapshots refer to.
-        shared: The part of the files' data that the directory owns, and that snapshots or clones refer to as well.
-        borrowed: The part of the files' data that another directory owns.
-        lent: Data that the owner's files no longer have, and that only clones refer to.
-        small: The part of the data that stays on the metaservers: small files, and inline data that snapshots hold.
-        metadata: Extended attributes, long names, the targets of symbolic links, preallocated ranges, and the records
-            of data shared with clones.
-        snapshot_metadata: The pages of snapshots, and the records of the data that they refer to.
-        slice_records: The records of the files' slices, without inline data.
+        live       Data that applications can read. In a sparse file, this includes overwritten data until a compaction.
+        hidden     Overwritten or truncated parts of slices, which compaction frees.
+        trash      Data of files that can be restored from the trash.
+        unlinked   Data of deleted files that no mount is known to have open.
+        garbage    Objects of removed slices that await deletion.
+        held       Data that the directory's files no longer have, and that snapshots refer to.
+        lent       Data that the directory's files no longer have, and that only clones refer to.
+
+    These describe parts of the same data again. Data that several directories share is charged to one, its *owner*.
+
+        shared     Data in the files that this directory owns, and that snapshots or clones refer to as well.
+        borrowed   Data in the files that another directory owns. `total` deducts it.
+        inline     Data that is in the metadata until compaction moves it to the object store.
+        small      Data that stays in the metadata: small files, and inline data that snapshots keep.
+
+    The rest is not file data:
+
+        metadata            Extended attributes, long names, the targets of symbolic links, preallocated ranges, and the
+                            records of data that is shared with clones.
+        snapshot_metadata   The pages of snapshots, and the records of the data that they refer to.
+        slice_records       The records of the files' slices, without inline data.
+        trash_entries       The number of removed names in the trash.
     """
 
     live: int = 0
@@ -177,14 +182,14 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
     @property
     def held_bytes(self) -> int:
-        """The bytes that only snapshots keep, including their metadata.
+        """The whole cost of the snapshots: the `held` data, their metadata, and parts of slices that only they need.
 
-        This can be too low, by at most `live` bytes. If a file has truncated or overwritten only a part of a slice that
-        it shares with a snapshot, it still refers to the whole slice. Such parts count only as far as the shared bytes
-        exceed the live ones. If a file of 10 MiB is truncated to 4 MiB after a snapshot, `held` is 0, `shared` is
-        10 MiB and `live` is 4 MiB, so the snapshot counts as keeping 6 MiB.
+        A file that has truncated or overwritten only a part of a shared slice still refers to all of it, so that part
+        is not `held`. It is estimated from the totals, and can come out too low by at most `live` bytes. If a file of
+        10 MiB is truncated to 4 MiB after a snapshot, `shared` is 10 MiB and `live` is 4 MiB, which gives 6 MiB.
         """
-        return self.held + max(0, self.shared - self.live) + self.snapshot_metadata
+        shared_but_not_live = max(0, self.shared - self.live)
+        return self.held + self.snapshot_metadata + shared_but_not_live
 
     def allocated_bytes(self, files: int) -> int:
         """Return the charged bytes of data and of metadata for this many files, without what only snapshots keep."""

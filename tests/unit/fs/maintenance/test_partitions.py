@@ -14,7 +14,7 @@ import pytest
 from curve_storage.errors import Corruption
 from curve_storage.fs.admin import dump, partitions, paths, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO
-from curve_storage.fs.maintenance import orphans, trash
+from curve_storage.fs.maintenance import deletions, orphans, trash, undelete
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import (
@@ -234,9 +234,9 @@ async def test_trash_restores_and_purges_in_the_right_partition(metadata: Any) -
         await metadata.execute(inos[-1], DeleteQuotaDirectory(inos[-1], len(inos), True))
         await referrals.release_name(metadata, b"claim")
     path, (older, newer) = PurePosixPath("/claim"), await trash.list_items(metadata)
-    await trash.restore(metadata, trash.find_deletion([older, newer], path, last_id=older.entry.id), path, path)
+    await undelete.restore(metadata, deletions.find_deletion([older, newer], path, last_id=older.entry.id), path, path)
     assert await list_root(metadata) == [(b"claim", inos[0])]
-    assert (await trash.restore(metadata, [newer], path, path, skip_existing=True)).skipped == [newer]
+    assert (await undelete.restore(metadata, [newer], path, path, skip_existing=True)).skipped == [newer]
     await trash.purge(metadata, [newer])
     assert not await trash.list_items(metadata)
 

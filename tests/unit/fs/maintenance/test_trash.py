@@ -12,8 +12,8 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition
 from curve_storage.fs.admin import paths
-from curve_storage.fs.maintenance import trash
-from curve_storage.fs.metadata.ops import tenant_trash
+from curve_storage.fs.maintenance import deletions, trash, undelete
+from curve_storage.fs.metadata.ops import store_shortage, tenant_trash
 from curve_storage.fs.metadata.ops import trash as rules
 from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol.model import ROOT_INO, Slice, SpaceUsage
@@ -54,10 +54,12 @@ async def maintain(worker: Any, seconds: int = 0) -> list[str]:
     return [str(each.path) for each in await trash.list_items(worker.metadata)]
 
 
-async def restore(worker: Any, path: str, to: str = "", **options: Any) -> trash.RestoreReport:
+async def restore(worker: Any, path: str, to: str = "", **options: Any) -> undelete.RestoreReport:
     source = PurePosixPath(path)
-    items = trash.last_deletion(trash.select(await trash.list_items(worker.metadata), source), trash.DEFAULT_MAX_GAP)
-    return await trash.restore(worker.metadata, items, source, PurePosixPath(to or path), **options)
+    items = deletions.last_deletion(
+        trash.select(await trash.list_items(worker.metadata), source), deletions.DEFAULT_MAX_GAP
+    )
+    return await undelete.restore(worker.metadata, items, source, PurePosixPath(to or path), **options)
 
 
 async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, claim: int) -> None:
@@ -147,7 +149,7 @@ async def test_share_survives_a_refusal_that_is_older_than_the_free_space(worker
 async def test_share_gives_way_only_as_far_as_its_own_write_needs(
     worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rules.space, "_FULL_SHORTFALL", 400)
+    monkeypatch.setattr(store_shortage, "_BYTES_TO_FREE_AFTER_REFUSAL", 400)
     for name in "ab":
         await create(worker, claim, name, remove=True)
     await worker.do(ReportStore(10_000, 0, 10_000))
@@ -168,7 +170,7 @@ async def test_tenant_with_many_deleted_claims_loses_its_own_trash_and_its_files
 async def test_retried_uploads_do_not_purge_more_trash_than_the_first_refusal(
     worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rules.space, "_FULL_SHORTFALL", 400)
+    monkeypatch.setattr(store_shortage, "_BYTES_TO_FREE_AFTER_REFUSAL", 400)
     for name in "ab":
         await create(worker, claim, name, remove=True)
     for _ in range(2):
@@ -278,8 +280,8 @@ async def test_restore_does_not_revive_a_journal_that_was_written_after_the_dele
     items = await trash.list_items(worker.metadata)
     path = PurePosixPath("/claim")
     with pytest.raises(FailedPrecondition, match="where the deletion ended"):
-        trash.find_deletion(items, path, first_id=1)
-    assert trash.find_deletion(items, path, first_id=1, last_id=1) == items[:1]
+        deletions.find_deletion(items, path, first_id=1)
+    assert deletions.find_deletion(items, path, first_id=1, last_id=1) == items[:1]
 
 
 async def test_repeating_an_interrupted_restore_brings_back_the_whole_deletion(worker: Any, claim: int) -> None:
@@ -298,7 +300,9 @@ async def test_repeating_an_interrupted_restore_brings_back_the_whole_deletion(w
 async def purged(worker: Any, path: str, **options: Any) -> list[str]:
     """Return the purged entries because of which a restore of this path would be reported as incomplete."""
     items = await trash.list_items(worker.metadata)
-    return [str(each.path) for each in await trash.find_purged(worker.metadata, items, PurePosixPath(path), **options)]
+    return [
+        str(each.path) for each in await deletions.find_purged(worker.metadata, items, PurePosixPath(path), **options)
+    ]
 
 
 async def remove_photos(worker: Any, claim: int, pause: int = 0) -> None:

@@ -6,7 +6,8 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `content`: writes, truncation and fallocate(2), on top of `slices`, `zeroing`, `preallocation` and `file_charges`.
 - `compaction`: replacing fragmented slices.
 - `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
-- `leases`, `journaled`: exclusive access by one mount, and the commands that it may then apply locally.
+- `leases`, `journaled`, `journal_replay`: exclusive access by one mount, the commands that it may then apply locally,
+  and their later replay on the metaservers.
 - `read_leases`: shared access, under which mounts cache what they have read.
 - `gc`: garbage collection, which works through the queues `unlinked_inodes` and `garbage_slices`.
 - `trash`, `trash_entries`: removed files and quota directories that can still be restored.

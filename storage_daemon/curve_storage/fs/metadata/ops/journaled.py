@@ -31,15 +31,15 @@ class LeasedPartition(Partition):
     """A view of a partition that is restricted to the inodes of one lease. Accessing others fails with ESTALE.
 
     Quotas are not enforced. Instead, `added_bytes` and `added_files` accumulate what the caller must charge to the
-    quota directory of the inode `charged`. Commands must not read the space counters. A mount does not have them, and
-    a metaserver updates them only after the whole batch.
+    quota directory of `charged_inode`. Commands must not read the space counters. A mount does not have them, and a
+    metaserver updates them only after the whole batch.
     """
 
     def __init__(self, stored: KeyReader, filesystem: int, number: int, state: PartitionState, lease: int) -> None:
         super().__init__(stored, filesystem, number, state=state)
         self.lease = lease
         self.added_bytes = self.added_files = 0
-        self.charged: Inode | None = None
+        self.charged_inode: Inode | None = None
 
     def _check_lease(self, inode: Inode) -> None:
         """Refuse an inode that is not in this lease. `Partition.find` calls this only for such inodes."""
@@ -56,7 +56,7 @@ class LeasedPartition(Partition):
     def charge_quota(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
         self.added_bytes += size
         self.added_files += files
-        self.charged = inode
+        self.charged_inode = inode
 
 
 def changes_content(command: Command | JournaledCommand) -> bool:

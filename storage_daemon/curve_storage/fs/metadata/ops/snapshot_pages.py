@@ -126,28 +126,39 @@ def end(partition: Partition, request: EndCapture) -> Reply:
     With `drop`, the snapshot's stored pages are then removed too. Replies with EINPROGRESS if there may be more to do.
     """
     partition.state.captures.pop(request.id, None)
-    prefix = keys.key(keys.CAPTURED, request.id)
+    # Each call does a bounded amount of work: a batch of kept slices or, once none are left, one page.
+    if _release_kept_slices(partition, request.id):
+        return Reply(errno.EINPROGRESS)
+    if not request.drop:
+        return Reply()
+    # Partition 0 lists the snapshots, and counts one as abandoned when the session of the client that was taking it has
+    # ended there. That session may still be open here, and its delayed `begin` would start a capture that nobody ends.
+    _mark_dropped(partition, request.id)
+    return Reply(errno.EINPROGRESS if _remove_one_page(partition, request.id) else 0)
+
+
+def _release_kept_slices(partition: Partition, snapshot_id: int) -> bool:
+    """Release one batch of the slices that were kept during a capture. Return False if there were none."""
+    prefix = keys.key(keys.CAPTURED, snapshot_id)
     found = partition.scan_prefix(prefix, _REFERENCES_PER_STEP)
     for key, value in found:
-        # Each key stands for a kept slice, except that NOT_HELD marks one that was written after step 3. The snapshot
-        # cannot contain such a slice, so it was given no reference.
+        # NOT_HELD marks a slice that was written after step 3. The snapshot cannot contain it, so it was not kept.
         if value != sharing.NOT_HELD:
-            sharing.release(partition, key[len(prefix) :])
+            sharing.release(partition, key.removeprefix(prefix))
         partition.delete(key)
-    # Each call does a bounded amount of work: a batch of kept slices or, once none are left, one page.
-    if request.drop and not found:
-        # Partition 0 lists the snapshots, and counts one as abandoned when the session of the client that was taking it
-        # has ended there. That session may still be open here, and its delayed `begin` would start a capture that
-        # nobody ends.
-        _mark_dropped(partition, request.id)
-        found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, request.id), 1)
-        for key, value in found:
-            page = decode(value)
-            for reference, _ in references(page.items):
-                sharing.release(partition, reference)
-            partition.space_change(page.quota_dir).snapshot_metadata -= len(value)
-            partition.delete(key)
-    return Reply(errno.EINPROGRESS if found else 0)
+    return bool(found)
+
+
+def _remove_one_page(partition: Partition, snapshot_id: int) -> bool:
+    """Remove a page of a snapshot with its references to slices. Return False if there was none."""
+    found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, snapshot_id), 1)
+    for key, value in found:
+        page = decode(value)
+        for reference, _ in references(page.items):
+            sharing.release(partition, reference)
+        partition.space_change(page.quota_dir).snapshot_metadata -= len(value)
+        partition.delete(key)
+    return bool(found)
 
 
 def _mark_dropped(partition: Partition, snapshot_id: int) -> None:

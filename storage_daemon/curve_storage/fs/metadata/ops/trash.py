@@ -18,7 +18,7 @@ directory, the newest entry that was purged from it is remembered under `keys.PU
 from __future__ import annotations
 
 import errno
-from typing import Final
+from typing import Final, NamedTuple
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import (
@@ -37,6 +37,13 @@ from curve_storage.fs.protocol.requests.trash import ExpireTrash, ExpireTrashRep
 QUOTA_DIR_RETENTION_MS: Final = 24 * 3600 * 1000
 """How long a deleted quota directory can be restored. It equals the default for deleted block volumes."""
 _ENTRIES_PER_STEP: Final = 256
+
+
+class Due(NamedTuple):
+    """Trash entries to purge. They are `early` if a lack of space purges them before they expire."""
+
+    entries: list[TrashEntry]
+    early: bool
 
 
 def list_page(partition: Partition, query: ListTrash) -> TrashReply:
@@ -109,8 +116,8 @@ def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
     return ExpireTrashReply(purged=len(entries), early=early)
 
 
-def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEntry], bool]:
-    """Return the next trash entries to purge, and whether a lack of space purges them before they expire.
+def find_due(partition: Partition, disk_nearly_full: bool) -> Due:
+    """Return the next trash entries to purge.
 
     The first of these reasons that applies determines the result:
 
@@ -125,32 +132,37 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> tuple[list[TrashEn
     expired = [each for each in files if now - each.clock >= partition.state.trash_retention_ms]
     expired += [each for each in quota_dirs if now - each.clock >= QUOTA_DIR_RETENTION_MS]
     if expired or not (files or quota_dirs):
-        return expired, False
-    # Nothing has expired. Look for a quota directory that is gone, or whose trash exceeds its quota.
+        return Due(expired, early=False)
+    if files and (due := _find_beyond_limits(partition)) is not None:
+        return due
+    # While a deleted quota directory is still being removed, wait, because that may end the shortage.
+    needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
+    if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
+        return Due([entry], early=True)
+    return Due(_find_for_full_store(partition), early=True)
+
+
+def _find_beyond_limits(partition: Partition) -> Due | None:
+    """Return entries of the first quota directory that is gone or has too much trash, or None if there is none."""
     # The scan starts at 1, because the number 0 stands for the files outside all quota directories.
-    usages = partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)) if files else []
-    for key, value in usages:
+    for key, value in partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)):
         (ino,) = keys.unpack(key, 1)
         usage = decode_space(value)
         if not usage.trash_entries:
             continue
         if (quota_dir := partition.get_quota_dir(ino)) is None:
-            return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), False
+            return Due(trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), early=False)
         excess_bytes = usage.trash - (quota_dir.usage.max_bytes or MAX_INT64)
         excess_entries = usage.trash_entries - (quota_dir.usage.max_files or MAX_INT64)
         if excess_bytes > 0 or excess_entries > 0:
-            return _take(_least_needed(partition, ino), excess_bytes, excess_entries), True
+            return Due(_take(_least_needed(partition, ino), excess_bytes, excess_entries), early=True)
         # A directory may not grow while it has too many bytes in deleted files, including those in the trash. Unlike
         # the test above, that limit counts extended attributes, which could otherwise block the directory until they
         # expire. The bytes that only await garbage collection (`unlinked`) are left out, because they are freed without
         # any further purging.
         if quota_dir.has_too_much_deleted(usage.unlinked):
-            return _least_needed(partition, ino), True
-    # While a deleted quota directory is still being removed, wait, because that may end the shortage.
-    needs_disk_space = disk_nearly_full and not partition.scan_prefix(keys.DELETED_DIR, 1)
-    if needs_disk_space and (entry := trash_shares.find_excess_metadata(partition)):
-        return [entry], True
-    return _find_for_full_store(partition), True
+            return Due(_least_needed(partition, ino), early=True)
+    return None
 
 
 def _find_for_full_store(partition: Partition) -> list[TrashEntry]:
