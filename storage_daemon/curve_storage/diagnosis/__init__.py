@@ -1,9 +1,9 @@
 """Collect the state of a cluster and diagnose it, for the command line, the dashboard and support bundles.
 
 - `model`, `kube`, `samples`: the collected state, which can be stored as JSON.
-- `collect`, `convert`, `assemble`: read the state from the MDS and from the daemons' metrics.
-- `rates`, `rules`, `findings`, `causes`, `latency`, `explain`, `impact`, `protection`: pure functions of one or two
-  states.
+- `collect`, `convert`, `volume_sources`, `assemble`: read the state from the MDS and from the daemons' metrics.
+- `rates`, `rules`, `findings`, `causes`, `latency`, `chain`, `explain`, `impact`, `protection`: pure functions of one
+  or two states.
 - `report`, `catalog`: their results, and the fixed texts and thresholds of the findings.
 - `render`, `bundle`, `redaction`: terminal output and support bundles.
 

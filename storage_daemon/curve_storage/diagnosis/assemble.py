@@ -13,15 +13,15 @@ stands for all copysets that have the same disks and the same health.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.kube import Claim, Kubernetes
 from curve_storage.diagnosis.model import BLOCK, FILE, ClusterState, Disk, Volume
-from curve_storage.diagnosis.rates import directory_path
 from curve_storage.diagnosis.samples import Scrape
+from curve_storage.diagnosis.volume_sources import list_block_volumes, list_file_volumes
 from curve_storage.model.backup_series import series_for
 
 _MDS_PARTS: Final = (
@@ -44,9 +44,9 @@ def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kuberne
         unknown["scrapes"] = "no metrics addresses are known. Outside Kubernetes, give them with --metrics"
     state = replace(state, scrapes=list(scrapes), kubernetes=kubernetes, unknown=unknown)
     used = {series.labels["volume"]: int(value) for _, series, value in state.select("curve_volume_used_bytes")}
-    volumes = [replace(each, used=used.get(str(each.id), each.used)) for each in _list_block_volumes(state)]
+    volumes = [replace(each, used=used.get(str(each.id), each.used)) for each in list_block_volumes(state)]
     created = {volume.id: volume.created for volume in volumes}
-    volumes += _list_file_volumes(state)
+    volumes += list_file_volumes(state)
     if kubernetes and "claims" not in kubernetes.unknown:
         # Discard the names from the labels, so that `_join_claims` sets only those of existing claims. Labels outlive
         # their claim, and its name may belong to someone else by now.
@@ -79,74 +79,13 @@ def _set_backup_series(state: ClusterState, created: Mapping[int, float]) -> Non
     """Set the *series* of each volume, which is the hash of its identity that all of its backups carry.
 
     `created` has the creation times of the block volumes by ID, because `_join_claims` has replaced them with those of
-    the claims.
+    the claims. File systems and quota directories have no ID, and are identified by their path.
     """
     filesystems = {each.name: each.created for each in state.filesystems}
     for volume in state.volumes:
         time = created.get(volume.id) if volume.id else filesystems.get(volume.filesystem)
         if state.status and time:
             volume.backup_series = series_for(state.status.cluster_id, volume.id or volume.path, round(time * 1000))
-
-
-def _with_claim(volume: Volume, labels: Mapping[str, str]) -> Volume:
-    return replace(
-        volume,
-        namespace=labels.get("namespace", ""),
-        claim=labels.get("persistentvolumeclaim", ""),
-        persistent_volume=labels.get("persistentvolume", ""),
-    )
-
-
-def _list_block_volumes(state: ClusterState) -> Iterable[Volume]:
-    """Return the MDS's block volumes, or else those that the volume hosts report as attached."""
-    if "volumes" not in state.unknown:
-        # Only block volumes have an ID. It is 0 for file systems, quota directories and unbound claims.
-        return [replace(volume) for volume in state.volumes if volume.id]
-    found: dict[int, Volume] = {}
-    for scrape, series, _ in state.select("curve_volume_inflight_requests"):
-        volume = _with_claim(Volume(path=series.labels["path"], id=int(series.labels["volume"])), series.labels)
-        found.setdefault(volume.id, volume).nodes.append(scrape.target.node)
-    return found.values()
-
-
-def _list_file_volumes(state: ClusterState) -> Iterable[Volume]:
-    """Return the file systems, and the quota directories that appear in the metrics."""
-    found: dict[str, Volume] = {}
-    # A file system keeps its objects in *stores*, whose locations `each.stores` lists. A store may be backed by block
-    # volumes. `stores` has those volumes, and their field `store` is a name of the form FILESYSTEM[.NUMBER].
-    stores = [volume for volume in state.volumes if volume.store]
-    locations = {each.name: set(each.stores) for each in state.filesystems}
-    for each in state.filesystems:
-        # A file system depends on the copysets of its metadata, and on those of the volumes that hold its objects.
-        bits = int.from_bytes(each.placement, "little")
-        # The name tells only for which file system a volume was made, but others may use the same store. If `a` and `b`
-        # have a location in common, the volume with the name `a.1` counts for both.
-        for store in stores:
-            if not locations[each.name].isdisjoint(locations.get(store.store.partition(".")[0], ())):
-                bits |= int.from_bytes(store.placement, "little")
-        placement = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
-        nodes = sorted({mount.node for mount in each.mounts if mount.node})
-        found[f"{each.name}/"] = Volume(
-            path=f"{each.name}/", kind=FILE, shared=True, nodes=nodes, placement=placement, encrypted=each.encrypted
-        )
-    for scrape, series, _ in state.select("curve_fs_inflight_requests"):
-        path = f"{series.labels['filesystem']}/"
-        root = found.setdefault(path, Volume(path=path, kind=FILE, shared=True))
-        root.nodes = sorted({*root.nodes, scrape.target.node})
-    # A quota directory appears in the first metric through its I/O, and in the second through the maintenance worker's
-    # report of its usage. The second comes last, because it replaces the entry with one that also has the sizes.
-    for metric in ("curve_fs_claim_bytes_total", "curve_fs_claim_used_bytes"):
-        for _, series, value in state.select(metric):
-            if parent := found.get(f"{series.labels['filesystem']}/"):
-                path = directory_path(series.labels)
-                volume = found[path] = _with_claim(replace(parent, path=path), series.labels)
-                if metric == "curve_fs_claim_used_bytes":
-                    volume.used = int(value)
-                    volume.size = int(series.values.get("curve_fs_claim_quota_bytes", 0))
-                if (allocated := series.values.get("curve_fs_claim_allocated_bytes")) is not None:
-                    volume.allocated = int(allocated)
-                    volume.held = int(series.values.get("curve_fs_claim_held_bytes", 0))
-    return found.values()
 
 
 def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volume]:
@@ -159,13 +98,8 @@ def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volu
     for claim in kubernetes.claims:
         pods = pods_by_claim.get(claim.key, [])
         # Prefer the label, because the path in a PersistentVolume is outdated after the volume has been renamed.
-        volume = by_label.get(claim.persistent_volume) or by_path.get(claim.path)
-        if volume is None:
-            # The claim is unbound, or no source has listed its volume. The property `filesystem` is `fs` for the path
-            # `fs/dir`, and empty for a block volume's `/path`. A directory gets its file system's placement.
-            volume = Volume(path=claim.path)
-            volume.kind = FILE if volume.filesystem or claim.storage_class in file_classes else BLOCK
-            volume.placement = by_path.get(f"{volume.filesystem}/", volume).placement
+        listed = by_label.get(claim.persistent_volume) or by_path.get(claim.path)
+        volume = listed or _make_unlisted_volume(claim, by_path, file_classes)
         claimed.add(volume.path)
         # A directory has inherited all nodes that mount its file system. Its pods tell on which it is really in use.
         is_mounted_by_pods = volume.kind == FILE and "pods" not in kubernetes.unknown
@@ -182,12 +116,24 @@ def _join_claims(volumes: list[Volume], kubernetes: Kubernetes) -> Iterator[Volu
     yield from (volume for volume in volumes if volume.path not in claimed)
 
 
+def _make_unlisted_volume(claim: Claim, by_path: Mapping[str, Volume], file_classes: set[str]) -> Volume:
+    """Return a volume for a claim that is unbound, or whose volume no source has listed."""
+    # The path is `fs/dir` for a quota directory, `/name` for a block volume, and empty for an unbound claim.
+    filesystem = claim.path.partition("/")[0]
+    is_file = bool(filesystem) or claim.storage_class in file_classes
+    root = by_path.get(f"{filesystem}/")
+    return Volume(path=claim.path, kind=FILE if is_file else BLOCK, placement=root.placement if root else b"")
+
+
 def _with_unique_names(volumes: list[Volume]) -> list[Volume]:
-    """Sort volumes by name. If several have the labels of the same claim, only the newest keeps them."""
+    """Sort volumes by name, which is NAMESPACE/CLAIM for a volume with a claim, and otherwise its path.
+
+    If several volumes have the labels of the same claim, only the newest keeps them.
+    """
     found: dict[str, Volume] = {}
     for volume in sorted(volumes, key=lambda volume: -volume.created):
         if volume.name in found:
-            # Without a claim, the property `name` becomes the volume's path, so the newer volume is not replaced.
+            # This changes its name.
             volume.namespace = volume.claim = ""
         found[volume.name] = volume
     return [found[name] for name in sorted(found)]

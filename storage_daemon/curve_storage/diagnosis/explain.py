@@ -1,46 +1,40 @@
-"""Explain why one claim is stuck or slow, by ranking the findings that affect it.
+"""Explain why one claim (PVC) is stuck or slow, by ranking the findings that affect it.
 
-The result has a verdict, the findings that cause it, and the *chain*: the components that the claim needs, in order.
-Each component is a *link* with a health of its own.
+The result has a verdict, the findings that cause it, and the *chain*: the components (*links*) that the claim needs.
+It also has the *layers*, which divide the claim's mean latency into the seconds spent in each place.
 
-A *claim* is a PVC. The catalog of findings (`entries`) states for each kind the link that it concerns, and its *effect*
-on a claim. `_judge` turns each effect into a *verdict*: stuck, slow or degraded. The worst is the claim's verdict.
+The catalog of findings (`entries`) states for each kind the link that it concerns, and its possible *effect* on a
+claim. Each finding gets a *verdict* from its effect, and the worst of these is the claim's verdict.
 
-    Effect     Meaning                                           Verdict
-    stuck      The claim cannot be used.                         stuck
-    symptom    It is visibly stuck, for an unstated reason.      stuck
-    may_block  The finding blocks only some claims.              stuck if there is a symptom, else degraded
-    slow       The finding can delay its requests.               slow if its latency confirms that, else degraded
-    degraded   It works, but depends on something impaired.      degraded
-    none       The finding is left out.
-
-The *layers* divide the claim's mean latency into the seconds spent in each place, such as its I/O limit or the disks,
-so their sum is that latency. A whole file system is listed among the volumes too, with the path `NAME/`.
+    Effect in the catalog  Meaning                                       Verdict
+    stuck                  The claim cannot be used.                     stuck
+    symptom                It is visibly stuck, for an unstated reason.  stuck
+    may_block              The finding blocks only some claims.          stuck if there is a symptom, else degraded
+    slow                   The finding can delay its requests.           slow if the latency is high, else degraded
+    degraded               It works, but depends on something impaired.  degraded
+    none                   The finding is left out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
 
 from curve_storage.diagnosis.catalog import entries, merge, rank, restrict
 from curve_storage.diagnosis.causes import flatten, fold
+from curve_storage.diagnosis.chain import LINK_ORDER, list_links
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.latency import NOTICEABLE_SECONDS, divide_latency, find_slowdowns
-from curve_storage.diagnosis.model import BLOCK, ClusterState, Volume
+from curve_storage.diagnosis.model import ClusterState, Volume
 from curve_storage.diagnosis.protection import find_listing_gap
-from curve_storage.diagnosis.rates import disk_ids, measure
-from curve_storage.diagnosis.report import Explanation, Link, Rates, format_names
+from curve_storage.diagnosis.rates import measure
+from curve_storage.diagnosis.report import Explanation, Finding, Link, Rates
 from curve_storage.errors import NotFound, Unavailable
-from curve_storage.units import format_size
 
 _VERDICTS: Final = ("stuck", "slow", "degraded")
-_LINKS: Final = (
-    "PVC", "class", "driver", "metadata service", "volume", "attachment", "node plugin", "data process", "limits",
-    "network", "replicas", "disks", "object store", "space",
-)  # fmt: skip
+"""The verdicts, worst first."""
 
 
 def explain(
@@ -65,47 +59,71 @@ def explain(
     rates = rates or measure(before or state, state)
     layers = divide_latency(state, before or state, volume, rates)
     found = [*derive_findings(state, before), *find_slowdowns(state, volume, rates, layers)]
-    # Keep the findings that affect this claim, and combine those with the same code and subject.
-    causes = merge(
-        replace(each, claims=[volume.name])
-        for each in found
-        if volume.name in each.claims and entries()[each.code].effect != "none"
-    )
-    verdicts = _judge({cause.code for cause in causes}, sum(layers.values()))
-    # Sort by verdict and then in the catalog's order. A high latency comes last, because it is only an observation,
-    # which any other cause may explain.
-    causes.sort(key=lambda cause: (cause.code == "high_latency", _VERDICTS.index(verdicts[cause.code]), rank(cause)))
-    links = {link.name: link for link in _list_links(state, volume)}
-    # Go backwards, so that the most important cause of a link is stored last.
-    for cause in reversed(causes):
-        if link := entries()[cause.code].link:
-            # A tenant may see the chain, so it has the summary without names.
-            summary = entries()[cause.code].summary
-            links[link] = Link(link, "broken" if verdicts[cause.code] == "stuck" else "degraded", summary)
-    if causes:
-        verdict = min(verdicts.values(), key=_VERDICTS.index)
-    else:
-        verdict = "unknown" if any(link.state == "unknown" for link in links.values()) else "healthy"
-    # So far, `causes` is a flat list in order of importance. Remember that order, because `fold` loses it.
-    positions = {cause.code: position for position, cause in enumerate(causes)}
-    # For a tenant, `restrict` removes the details that are not about this claim, such as the names of disks. `fold`
-    # then returns only the root causes, each with the findings that it explains nested in it.
-    causes = fold(causes if namespaces is None else restrict(causes, [volume.name]))
+    findings = _select_for_claim(found, volume.name)
+    verdicts = _judge({each.code for each in findings}, latency=sum(layers.values()))
+    findings = _most_important_first(findings, verdicts)
+    links = _build_links(state, volume, findings, verdicts)
     return Explanation(
         claim=volume.name,
-        verdict=verdict,
-        # A root cause ranks as high as the most important finding among itself and those nested in it.
-        causes=sorted(causes, key=lambda cause: min(positions[each.code] for each in flatten([cause]))),
-        chain=[links[each] for each in _LINKS if each in links],
+        verdict=_overall_verdict(verdicts.values(), links.values()),
+        causes=_as_root_causes(findings, volume.name, for_tenant=namespaces is not None),
+        chain=[links[each] for each in LINK_ORDER if each in links],
         load=rates.claims.get(volume.name),
         layers=layers,
     )
+
+
+def _select_for_claim(findings: list[Finding], claim: str) -> list[Finding]:
+    """Return the findings that affect a claim, with those of the same code and subject combined into one."""
+    relevant = (each for each in findings if claim in each.claims and entries()[each.code].effect != "none")
+    return merge(replace(each, claims=[claim]) for each in relevant)
+
+
+def _most_important_first(findings: list[Finding], verdicts: dict[str, str]) -> list[Finding]:
+    """Sort findings by their verdict, and then in the catalog's order."""
+    # A high latency comes last, because it is only an observation, which any other finding may explain.
+    return sorted(
+        findings, key=lambda each: (each.code == "high_latency", _VERDICTS.index(verdicts[each.code]), rank(each))
+    )
+
+
+def _build_links(
+    state: ClusterState, volume: Volume, findings: list[Finding], verdicts: dict[str, str]
+) -> dict[str, Link]:
+    """Return the claim's links by name. Each shows the first of the `findings` that concerns it, if there is one."""
+    links = {link.name: link for link in list_links(state, volume)}
+    for finding in reversed(findings):
+        entry = entries()[finding.code]
+        if entry.link:
+            health = "broken" if verdicts[finding.code] == "stuck" else "degraded"
+            # A tenant may see the chain, so it has the catalog's summary, which names nothing.
+            links[entry.link] = Link(entry.link, health, entry.summary)
+    return links
+
+
+def _overall_verdict(verdicts: Collection[str], links: Collection[Link]) -> str:
+    if verdicts:
+        return min(verdicts, key=_VERDICTS.index)
+    return "unknown" if any(link.state == "unknown" for link in links) else "healthy"
+
+
+def _as_root_causes(findings: list[Finding], claim: str, *, for_tenant: bool) -> list[Finding]:
+    """Turn a sorted list of findings into trees: each root cause, with the findings that it explains nested in it.
+
+    A tree ranks as high as the most important finding in it.
+    """
+    positions = {finding.code: position for position, finding in enumerate(findings)}
+    if for_tenant:
+        # This removes the details that are not about the claim, such as the names of disks.
+        findings = restrict(findings, [claim])
+    return sorted(fold(findings), key=lambda root: min(positions[each.code] for each in flatten([root])))
 
 
 def _find_volume(state: ClusterState, name: str, namespaces: Collection[str] | None) -> Volume:
     visible = [volume for volume in state.volumes if namespaces is None or volume.belongs_to(namespaces)]
     # The name of a claim takes precedence over the equal path of another volume.
     by_name = {volume.path: volume for volume in visible if volume.path} | {volume.name: volume for volume in visible}
+    # The path of a whole file system ends with a slash.
     if volume := by_name.get(name) or by_name.get(f"{name}/"):
         return volume
     # A tenant always gets NotFound, because the reason for an incomplete list is not for tenants to see.
@@ -133,61 +151,3 @@ def _judge(codes: set[str], latency: float) -> dict[str, str]:
     if "volume_stalled" in codes and latency and not codes.isdisjoint(("throttled", "disk_slow", "noisy_neighbor")):
         result["volume_stalled"] = "degraded"
     return result
-
-
-def _list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
-    """Yield the links that the rules have checked, as they are if no finding concerns them."""
-    unknown = {*state.unknown, *(state.kubernetes.unknown if state.kubernetes else ())}
-
-    def link(name: str, detail: str, *parts: str, is_known: bool = True) -> Link:
-        """Return a healthy link, or an unknown one if any of the `parts` of the state could not be read."""
-        if is_known and unknown.isdisjoint(parts):
-            return Link(name, "ok", detail)
-        return Link(name, "unknown", "The facts could not be collected.")
-
-    claim = next((c for c in state.kubernetes.claims if c.key == volume.name), None) if state.kubernetes else None
-    if claim:
-        yield link("PVC", claim.phase, "claims", "pods", "nodes", "events", "drivers")
-        if claim.phase == "Pending":
-            yield link("class", claim.storage_class, "classes")
-            return
-    yield link("metadata service", "a leader answers", "status")
-    size = f", {format_size(volume.size)}" if volume.size else ""
-    if volume.encrypted:
-        size += ", encrypted"
-    if volume.restored_percent is not None:
-        size += f", {volume.restored_percent}% restored from its backup"
-    listing = "volumes" if volume.kind == BLOCK else "filesystems"
-    yield link("volume", volume.path + size, listing, is_known=bool(volume.path))
-    yield link("attachment", format_names(volume.nodes) or volume.other_holder or "not in use", "attachments", listing)
-    if volume.nodes:
-        yield link("data process", "running", is_known=_find_reporting_nodes(state, volume) >= set(volume.nodes))
-    replicas = f"{volume.healthy_replicas} of {volume.replicas} are healthy" if volume.replicas else "no data yet"
-    redundancy = link("replicas", replicas, "replica_sets", "disks", is_known=not state.replica_doubt)
-    is_reduced = redundancy.state == "ok" and (volume.healthy_replicas or 0) < volume.replicas
-    yield replace(redundancy, state="degraded") if is_reduced else redundancy
-    if disks := {disk.id for disk in state.disks_of(volume)}:
-        yield link("disks", f"{len(disks)} are in use", is_known=disks <= set(disk_ids(state).values()))
-    # A quota directory (`fs/dir`, unlike the whole file system `fs/`) may be full, which only the maintenance worker
-    # reports. `curve_fs_data_bytes` shows whether that worker reports on this file system at all. If it does not, a
-    # missing usage proves nothing, so the link is unknown.
-    is_unmeasured = volume.filesystem and not volume.path.endswith("/") and volume.used is None
-    if is_unmeasured and not state.values("curve_fs_data_bytes", filesystem=volume.filesystem):
-        yield link("space", "", is_known=False)
-        return
-    figures = {"used": volume.used, "allocated": volume.allocated, "held by snapshots": volume.held}
-    if known := [f"{format_size(size)} {name}" for name, size in figures.items() if size is not None]:
-        yield link("space", ", ".join(known))
-
-
-def _find_reporting_nodes(state: ClusterState, volume: Volume) -> set[str]:
-    """Return the nodes whose metrics report the condition of the volume's data process."""
-    if volume.kind == BLOCK:
-        metric = "curve_volume_condition"
-        label = "volume"
-        value = str(volume.id)
-    else:
-        metric = "curve_fs_mount_condition"
-        label = "filesystem"
-        value = volume.filesystem
-    return {scrape.target.node for scrape, series, _ in state.select(metric) if series.labels[label] == value}
