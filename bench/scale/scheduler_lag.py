@@ -40,7 +40,7 @@ async def run(arguments: argparse.Namespace, report: Report) -> None:
     first = arguments.disks * 9 // 10
     await cluster.term.start(background=False)
     await cluster.add(layout[:first])
-    await cluster.term.topology.create_pool("default")
+    await cluster.term.pool_creation.create_pool("default")
     await measure("new pool")
     await cluster.add(layout[first:])
     await measure("disks added")

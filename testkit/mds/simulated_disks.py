@@ -15,8 +15,8 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.topology.heartbeat import Order, OrderKind
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark
+from curve_storage.mds.topology.orders import Order, OrderKind
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.model import StepKind
 from curve_storage.mds.view.operations import ChangeState
@@ -105,7 +105,7 @@ class SimulatedPool:
         """Start the MDS and create the pool on these disks."""
         await self.term.start(background=False)
         await self.add(layout)
-        await self.term.topology.create_pool("default", replicas=replicas, zones=zones)
+        await self.term.pool_creation.create_pool("default", replicas=replicas, zones=zones)
         await self.settle()
 
     async def add(self, layout: Layout) -> None:

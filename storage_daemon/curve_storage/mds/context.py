@@ -102,17 +102,22 @@ class MdsContext:
         configured: bool = getattr(self.config.schedulers, name)
         return self.tables.schedulers.get(name, configured)
 
-    def next_epoch(self, previous: int) -> int:
-        """Return the next fencing epoch or writer generation of a volume, which is greater than `previous`.
+    def wall_seconds(self) -> int:
+        """Return the wall time in seconds, as a starting point for counters, or 1 if the clock is implausible."""
+        return self.next_version(0)
+
+    def next_version(self, previous: int) -> int:
+        """Return a successor of `previous` for a number that must never repeat, such as the version of a cut or a key.
 
         The result is at least the wall time in seconds, so that values issued just before a loss of metadata are not
         issued again. A clock that is decades ahead is ignored, because these values have only 32 bits.
-
-        Other numbers that must never repeat use this too, such as snapshot numbers and the versions of keys.
-        `next_epoch(0)` is simply the wall time in seconds, or 1 if the clock is implausible.
         """
         now = int(self.clock.wall())
         return max(previous + 1, now if now < MAX_PLAUSIBLE_TIME else 0)
+
+    def next_epoch(self, previous: int) -> int:
+        """Return the next fencing epoch or writer generation of a volume. Like a version, it never repeats."""
+        return self.next_version(previous)
 
     # ---- Pools and disks
 

@@ -96,7 +96,7 @@ class KeyRotation:
                 return None
             if keys.needs_rewrap(context.tables, key) and (new := keys.rewrap(key, context.tables.path(entry))):
                 # The version must also exceed those that a restore of etcd has forgotten.
-                entry = replace(entry, data_key=new, key_version=context.next_epoch(entry.key_version))
+                entry = replace(entry, data_key=new, key_version=context.next_version(entry.key_version))
                 await context.state.commit(entry)
             # With `previous`, step 1 was done earlier, and the rotation resumes at step 2.
             elif not key.previous:

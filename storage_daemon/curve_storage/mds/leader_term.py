@@ -40,15 +40,22 @@ from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.scheduler_loop import SchedulerLoop
 from curve_storage.mds.snapshots import cleaner, usage
 from curve_storage.mds.snapshots.clones import Clones
+from curve_storage.mds.snapshots.flattening import Flattening
 from curve_storage.mds.snapshots.flushes import Flushes
+from curve_storage.mds.snapshots.limits import SnapshotLimits
+from curve_storage.mds.snapshots.pending_clones import PendingClones
 from curve_storage.mds.snapshots.registry import Snapshots
+from curve_storage.mds.snapshots.retirement import SegmentRetirement
+from curve_storage.mds.snapshots.rollback import Rollbacks
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
 from curve_storage.mds.topology import isolated_leaders
+from curve_storage.mds.topology.admin_state import AdminStates
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
 from curve_storage.mds.topology.pool_abandonment import PoolAbandonment
+from curve_storage.mds.topology.pool_creation import PoolCreation
 from curve_storage.mds.topology.pool_deletion import PoolDeletion
 from curve_storage.mds.topology.pool_growth import PoolGrowth
 from curve_storage.mds.topology.registry import TopologyRegistry
@@ -59,10 +66,12 @@ from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.broken_volumes import BrokenVolumes
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
-from curve_storage.mds.volumes.gc import FULL_DISK_INTERVAL, SEGMENT_LIMIT_INTERVAL, VolumeGarbageCollector
+from curve_storage.mds.volumes.gc import VolumeGarbageCollector
 from curve_storage.mds.volumes.instant_restores import InstantRestores
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
+from curve_storage.mds.volumes.opening import VolumeOpener
+from curve_storage.mds.volumes.purging import FULL_DISK_INTERVAL, SEGMENT_LIMIT_INTERVAL, TrashPurger
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.rpc.overload import MAX_STRETCH
@@ -128,6 +137,7 @@ class LeaderTerm:
         )
         self.namespace = Namespace(self.context, self.space, self.sessions)
         self.attachments = Attachments(self.context, caller, self.namespace, self.sessions)
+        self.opener = VolumeOpener(self.context, self.namespace, self.sessions, self.attachments)
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
@@ -147,37 +157,31 @@ class LeaderTerm:
         self.instant_restores = InstantRestores(self.context, self.segments)
         self.flushes = Flushes(self.context.rng)
         self.meter = usage.SpaceMeter(self.context, self.pools, self.space, caller)
-        self.snapshots = Snapshots(
-            self.context, self.namespace, self.sessions, cuts, self.facts, self.flushes, self.meter
-        )
+        limits = SnapshotLimits(self.context, self.space, self.meter)
+        self.snapshots = Snapshots(self.context, self.namespace, self.sessions, cuts, self.facts, self.flushes, limits)
+        pending_clones = PendingClones(self.context, caller, self.attachments, self.allocations, cuts, self.facts)
         self.clones = Clones(
-            self.context,
-            self.pools,
-            self.space,
-            caller,
-            self.namespace,
-            self.sessions,
-            self.attachments,
-            self.allocations,
-            cuts,
-            self.facts,
-            self.snapshots,
+            self.context, self.pools, self.space, self.namespace, self.facts, self.snapshots, pending_clones
         )
+        self.rollbacks = Rollbacks(self.context, self.namespace, self.sessions, self.snapshots, pending_clones)
+        self.flattening = Flattening(self.context, caller, self.namespace)
+        retirement = SegmentRetirement(self.context, caller, self.facts)
         self.snapshot_cleaner = cleaner.SnapshotCleaner(
-            self.context, caller, cuts, self.facts, self.snapshots, self.clones
+            self.context, cuts, self.snapshots, pending_clones, retirement, self.flattening
         )
         self.topology = TopologyRegistry(self.context, self.version_guard)
+        self.admin_states = AdminStates(self.context)
+        self.pool_creation = PoolCreation(self.context)
         self.pool_growth = PoolGrowth(self.context, self.pools)
         self.pool_deletion = PoolDeletion(self.context, self.pools, self.space)
         self.pool_abandonment = PoolAbandonment(self.context, self.namespace, self.space)
         self.scheduler_loop = SchedulerLoop(self.context)
         self.heartbeats = HeartbeatHandler(
-            self.context, self.topology, self.version_guard, self.meter, self.scheduler_loop.wake.set
+            self.context, self.topology, self.admin_states, self.version_guard, self.meter, self.scheduler_loop.wake.set
         )
         self._replace_isolated_leaders = partial(isolated_leaders.replace_isolated_leaders, self.context, caller)
-        self.garbage_collector = VolumeGarbageCollector(
-            self.context, self.pools, self.space, caller, self.namespace, self.facts
-        )
+        self.purger = TrashPurger(self.context, self.pools, self.space, self.namespace)
+        self.garbage_collector = VolumeGarbageCollector(self.context, caller, self.purger, self.facts)
         self.filesystems = FilesystemRegistry(self.context, self.pools)
         self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
@@ -244,7 +248,7 @@ class LeaderTerm:
                 self._spawn(self._loop("keys", key_rotation.INTERVAL_SECONDS, self.key_rotation.run_once))
             self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
             self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
-            self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.garbage_collector.limit_trashed_segments))
+            self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.purger.limit_trashed_segments))
             self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
             self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, self._replace_isolated_leaders))
         return count
@@ -390,7 +394,7 @@ class LeaderTerm:
 
     async def _schedule(self) -> None:
         await self.scheduler_loop.run()
-        for chunkserver in await self.topology.retire_drained():
+        for chunkserver in await self.admin_states.retire_drained():
             log.info("retired a chunkserver that has finished draining", chunkserver=chunkserver)
         await self.pool_growth.grow_pools()
 

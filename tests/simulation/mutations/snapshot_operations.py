@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.mds.restore.segments import SegmentLayout
-from curve_storage.mds.snapshots import registry
+from curve_storage.mds.restore.snapshot_ranges import SnapshotRanges
+from curve_storage.mds.snapshots import taking
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from tests.simulation.mutations.registry import SNAPSHOT_OPERATIONS, mutation
@@ -23,7 +23,7 @@ def group_snapshot_requests_no_hold(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The MDS accepts a group snapshot that took longer than its hold", SNAPSHOT_OPERATIONS, "group")
 def group_snapshot_outlasts_its_hold(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(registry, "_USABLE_PART_OF_HOLD", 5.0)
+    patch.setattr(taking, "_USABLE_PART_OF_HOLD", 5.0)
 
 
 @mutation("Only background work records the facts of volumes", SNAPSHOT_OPERATIONS, "facts")
@@ -39,4 +39,4 @@ def checkpoints_omit_facts(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A restore frees the segments that a rollback has replaced", SNAPSHOT_OPERATIONS, "restore")
 def restore_ignores_rollbacks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SegmentLayout, "_snapshots_with", lambda self, segment: range(0))
+    patch.setattr(SnapshotRanges, "including", lambda self, serial: [])

@@ -11,7 +11,7 @@ from curve_csi.block.volume_id import DIRECTORY as CSI_DIRECTORY
 from curve_operator.names import STORE_DIRECTORY
 from curve_storage.client.copyset_client import CopysetClient
 from curve_storage.errors import PermissionDenied, SnapshotSpaceFull, Unavailable
-from curve_storage.mds.snapshots import admission
+from curve_storage.mds.snapshots import chains
 from curve_storage.mds.state.restore_findings import LOST_AND_FOUND
 from curve_storage.model import snapshot_space
 from curve_storage.proto import backups_pb2, mds_pb2
@@ -202,7 +202,7 @@ async def test_non_lazy_clone_whose_path_was_taken_is_not_reported_as_done(admin
 
 
 def test_lazy_clone_that_cannot_share_its_source_becomes_a_full_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "MAX_CHAIN", 1)
+    monkeypatch.setattr(chains, "MAX_CHAIN", 1)
 
     async def scenario(admin: Administrator) -> None:
         service = await BackupService.start(admin)

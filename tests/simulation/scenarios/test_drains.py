@@ -143,7 +143,7 @@ def test_move_target_is_not_retired_when_the_mds_restarts_before_the_chunkserver
         miss_the_last_step(script, monkeypatch)
         term = world.term()
         leading = next(each for each in world.mds if each.daemon._term is term)
-        leading.process.loop.create_task(term.topology.set_state(2, PENDING))
+        leading.process.loop.create_task(term.admin_states.set_state(2, PENDING))
         assert script.within(5, lambda: term.context.tables.chunkservers[2].admin == PENDING)
         for process in world.daemons():
             world.kill(process, power=True)

@@ -23,7 +23,7 @@ from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
 from curve_storage.mds.master_keys import RELOAD_SECONDS
 from curve_storage.mds.restore import load_backup
-from curve_storage.mds.volumes.facts import FactRecorder
+from curve_storage.mds.volumes.fact_homes import FactHomes
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.api.service import BackupsService
 from curve_storage.snapshotclone.state.tasks import TargetVolume
@@ -237,7 +237,7 @@ def test_volume_keeps_its_key_when_the_copysets_with_its_facts_are_given_up(case
         volume, homes = await create_apart_from_homes(admin, "/v")
         if case == "clone":
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(FactRecorder, "_choose", lambda *_: list(homes))
+                patch.setattr(FactHomes, "choose", lambda *_: list(homes))
                 await admin.clone("/v", "/c")
             volume = max(admin.tables.entries)
             await admin.flatten("/c")

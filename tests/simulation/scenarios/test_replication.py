@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, NoSpace, Unavailable
-from curve_storage.mds.snapshots import registry
-from curve_storage.mds.snapshots.usage import SpaceMeter
+from curve_storage.mds.snapshots import registry, usage
 from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.standby_content import PointId, Reverting
@@ -979,7 +978,7 @@ def test_limits_of_the_mds_do_not_prevent_a_failover(limit: str, monkeypatch: py
             # The MDS chooses only volumes that hold more than their size, which is too much data to simulate.
             [disk] = b.call(b.admin.mds.topology.ListChunkServers, mds_pb2.ListChunkServersRequest()).chunkservers
             reserve = SpaceReserve(tuple(each.volume_id for each in b.status().volumes), (disk.id,))
-            monkeypatch.setattr(SpaceMeter, "_compute_reserve", lambda *_: reserve)
+            monkeypatch.setattr(usage, "compute_reserve", lambda *_: reserve)
             b.sleep(8)
         else:
             monkeypatch.setattr(registry, "MAX_SNAPSHOTS_PER_VOLUME", 1)

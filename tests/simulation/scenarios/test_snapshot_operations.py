@@ -20,7 +20,7 @@ from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.admission import LONG_CHAIN
-from curve_storage.mds.snapshots.clones import Clones
+from curve_storage.mds.snapshots.pending_clones import PendingClones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
@@ -299,14 +299,14 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
 
 def back_up_pending_clones(admin: Administrator, patch: pytest.MonkeyPatch) -> list[dict[str, bytes]]:
     """Return a list that receives a backup of the metadata before each clone or rollback is carried out."""
-    complete = Clones.complete
+    complete = PendingClones.complete
     backups = []
 
     async def back_up_and_complete(*arguments: Any) -> None:
         backups.append(admin.back_up_metadata())
         await complete(*arguments)
 
-    patch.setattr(Clones, "complete", back_up_and_complete)
+    patch.setattr(PendingClones, "complete", back_up_and_complete)
     return backups
 
 

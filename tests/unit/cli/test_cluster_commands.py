@@ -262,7 +262,7 @@ def test_new_leader_does_not_claim_that_there_is_no_destination(site: Site) -> N
     asyncio.run(site.cluster.add_disks(1))
     asyncio.run(site.cluster.lead())
     with pytest.raises(Unavailable, match="has just become leader"):
-        asyncio.run(site.cluster.term.topology.set_state(1, PENDING, require_destination=True))
+        asyncio.run(site.cluster.term.admin_states.set_state(1, PENDING, require_destination=True))
 
 
 def test_drain_requested_by_the_operator_waits_for_a_destination(site: Site) -> None:

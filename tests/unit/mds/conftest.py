@@ -17,8 +17,9 @@ from curve_storage.mds import health
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import PoolRecord
-from curve_storage.mds.topology.heartbeat import HeartbeatResult, Order, OrderKind
+from curve_storage.mds.topology.heartbeat import HeartbeatResult
 from curve_storage.mds.topology.metadata_version import MetadataMark
+from curve_storage.mds.topology.orders import Order, OrderKind
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport
 from curve_storage.model.feature_level import LEVEL
@@ -242,13 +243,13 @@ class MiniCluster:
 
     async def with_pool(self, disks: int = 3, copysets: int = 6, capacity: int = 100 * GiB, **more: int) -> None:
         await self.add_disks(disks, capacity=capacity)
-        await self.term.topology.create_pool("default", copysets=copysets, **more)
+        await self.term.pool_creation.create_pool("default", copysets=copysets, **more)
         await self.beats(3)
 
     async def add_pool(self, name: str, copysets: int = 4, replicas: int = 3) -> PoolRecord:
         """Create a pool on three new disks of 100 GiB."""
         await self.add_disks(3, pool=name)
-        pool = await self.term.topology.create_pool(name, copysets=copysets, replicas=replicas)
+        pool = await self.term.pool_creation.create_pool(name, copysets=copysets, replicas=replicas)
         await self.beats(3)
         return pool
 

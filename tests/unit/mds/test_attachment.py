@@ -35,7 +35,7 @@ async def attach(cluster: Cluster, path: str, node: str, *, force: bool = False,
 
 
 async def open_(cluster: Cluster, path: str, *, epoch: int = 0, write: bool = True, host: str = "") -> Any:
-    return await cluster.term.attachments.open(path, 0, epoch=epoch, write=write, client="c", timeout=3, host=host)
+    return await cluster.term.opener.open(path, 0, epoch=epoch, write=write, client="c", timeout=3, host=host)
 
 
 async def allocate(cluster: Cluster, opened: Any, offset: int = 0) -> Any:
@@ -82,7 +82,7 @@ async def test_forced_attach_fences_every_copyset_before_returning(pooled: Clust
     with pytest.raises(Fenced):
         await allocate(pooled, opened, GiB)
     with pytest.raises(Fenced):
-        await pooled.term.attachments.refresh(made.id, opened.session.id)
+        await pooled.term.opener.refresh(made.id, opened.session.id)
     with pytest.raises(InvalidArgument, match="never had epoch 9"):
         await open_(pooled, "/a", epoch=9)
 
@@ -103,7 +103,7 @@ async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled:
     with pytest.raises(Unavailable):
         await open_(pooled, "/a")
     with pytest.raises(Fenced):
-        await pooled.term.attachments.refresh(made.id, opened.session.id)
+        await pooled.term.opener.refresh(made.id, opened.session.id)
     for disk in pooled.disks:
         disk.up = True
     await pooled.beats(2)
@@ -152,7 +152,7 @@ async def test_each_open_for_write_increments_generation(pooled: Cluster) -> Non
     second = await open_(pooled, "/a")
     assert (first.session.generation, second.session.generation) == (1, 2)
     with pytest.raises(Fenced, match="newer writer"):
-        await pooled.term.attachments.refresh(made.id, first.session.id)
+        await pooled.term.opener.refresh(made.id, first.session.id)
     reader = await open_(pooled, "/a", write=False)
     assert reader.session.generation == 2
     assert reader.token.startswith(f"volume:{made.id}|1|r|".encode())
@@ -169,7 +169,7 @@ async def test_delayed_open_attempt_does_not_fence_its_own_client(pooled: Cluste
     await attach(pooled, "/a", "n1")
 
     async def attempt(number: int, opener: int = 7) -> Any:
-        return await pooled.term.attachments.open(
+        return await pooled.term.opener.open(
             "/a", 0, epoch=0, write=True, client="c", timeout=3, opener=opener, attempt=number
         )
 
@@ -180,13 +180,13 @@ async def test_delayed_open_attempt_does_not_fence_its_own_client(pooled: Cluste
             await attempt(1)
         # The next MDS leader must reject the delayed attempt too.
         await pooled.lead()
-    await pooled.term.attachments.refresh(made.id, second.session.id)
+    await pooled.term.opener.refresh(made.id, second.session.id)
     third = await attempt(3)
     assert third.session.generation == second.session.generation + 1
     other = await attempt(1, opener=8)
     assert other.session.generation == third.session.generation + 1, "another one's count says nothing of ours"
     with pytest.raises(Fenced):
-        await pooled.term.attachments.refresh(made.id, third.session.id)
+        await pooled.term.opener.refresh(made.id, third.session.id)
 
 
 async def test_read_only_attachment_cannot_be_opened_for_writing(pooled: Cluster) -> None:
@@ -214,19 +214,19 @@ async def test_expired_session_can_be_renewed_if_no_other_writer_opened_volume(p
     made = await pooled.term.namespace.create_volume("/a", GiB)
     opened = await open_(pooled, "/a")
     pooled.clock.advance(20)
-    await pooled.term.attachments.refresh(made.id, opened.session.id)
+    await pooled.term.opener.refresh(made.id, opened.session.id)
     pooled.clock.advance(20)
     assert not await pooled.term.sessions.expire()
     pooled.clock.advance(11)
     assert [s.id for s in await pooled.term.sessions.expire()] == [opened.session.id]
     assert not pooled.term.sessions.live_writers(made.id)
     # The client was only paused. No other client has opened the volume, so it may continue.
-    await pooled.term.attachments.refresh(made.id, opened.session.id)
+    await pooled.term.opener.refresh(made.id, opened.session.id)
     assert len(pooled.term.sessions.live_writers(made.id)) == 1
     with pytest.raises(InvalidArgument):
-        await pooled.term.attachments.refresh(made.id, "nonsense")
+        await pooled.term.opener.refresh(made.id, "nonsense")
     with pytest.raises(NotFound):
-        await pooled.term.attachments.refresh(12345, opened.session.id)
+        await pooled.term.opener.refresh(12345, opened.session.id)
 
 
 async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluster) -> None:
@@ -253,7 +253,7 @@ async def test_session_survives_mds_failover(pooled: Cluster) -> None:
     pooled.clock.advance(29)
     await pooled.lead()
     await pooled.beats(3)
-    await pooled.term.attachments.refresh(made.id, opened.session.id)
+    await pooled.term.opener.refresh(made.id, opened.session.id)
     assert (await allocate(pooled, opened, GiB)).index == 1
 
 
@@ -334,7 +334,7 @@ async def test_freed_segments_are_deleted_with_the_volume(pooled: Cluster) -> No
     # No delete may be sent while the volume exists, because that would fence its writers.
     pooled.frames.clear()
     assert await term.garbage_collector.run_once() == 0 and not pooled.frames
-    await term.attachments.close(made.id, opened.session.id)
+    await term.opener.close(made.id, opened.session.id)
     await term.namespace.delete("/a", 0, force=True)
     assert await term.garbage_collector.run_once() == 1
     deleted = {c for kind, _, body in pooled.frames if kind == MessageType.DELETE_VOLUME for c in body["chunks"]}
@@ -346,7 +346,7 @@ async def test_volume_deletion_waits_for_copysets_and_resumes_after_failover(poo
     made = await term.namespace.create_volume("/a", 2 * GiB)
     opened = await open_(pooled, "/a")
     segments = [await allocate(pooled, opened, i * GiB) for i in range(2)]
-    await term.attachments.close(made.id, opened.session.id)
+    await term.opener.close(made.id, opened.session.id)
     for disk in pooled.disks:
         disk.up = False
     await term.namespace.delete("/a", 0, force=True)
@@ -383,7 +383,7 @@ async def test_second_machine_with_same_node_name_fences_the_first(pooled: Clust
     assert new.session.epoch > old.session.epoch
     assert {key for _, at, key in pooled.fences() if at == new.session.epoch} == copysets
     with pytest.raises(Fenced):
-        await pooled.term.attachments.refresh(old.entry.id, old.session.id)
+        await pooled.term.opener.refresh(old.entry.id, old.session.id)
     with pytest.raises(Fenced, match=r"another machine with the same node name \(node-2\)"):
         await open_(pooled, "/a", epoch=epoch, host="machine-1")
     with pytest.raises(Fenced):
@@ -422,7 +422,7 @@ async def test_write_token_is_not_valid_after_attach_to_another_node(pooled: Clu
     await attach(pooled, "/a", "n1")
     tokens = []
     with suppress(InvalidArgument):
-        tokens.append((await pooled.term.attachments.refresh(made.id, f"w.1.0.{0:016x}", "n1")).token)
+        tokens.append((await pooled.term.opener.refresh(made.id, f"w.1.0.{0:016x}", "n1")).token)
     await pooled.term.attachments.release("/a", 0, holder=NodeHolder("n1"))
     epoch = (await attach(pooled, "/a", "n2")).epoch
     assert not [token for token in tokens if f"|{epoch}|rw|".encode() in token]
@@ -433,7 +433,7 @@ async def test_invalid_session_id_is_rejected_without_losing_leadership(pooled: 
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
     with pytest.raises(InvalidArgument, match="is not a valid session ID"):
-        await pooled.term.attachments.refresh(made.id, f"r.{numbers}.{0:016x}", "n1")
+        await pooled.term.opener.refresh(made.id, f"r.{numbers}.{0:016x}", "n1")
 
 
 async def test_unencodable_record_does_not_end_leadership(pooled: Cluster) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from curve_storage.errors import FullCopyRequired
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.snapshots import admission
+from curve_storage.mds.snapshots import admission, chains
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
 from curve_storage.units import GiB
@@ -28,7 +28,7 @@ async def create_allocated(cluster: MiniCluster, path: str, segments: int = 1) -
     session = (await open_writer(cluster, entry.id)).session
     for index in range(segments):
         await term.segments.allocate(entry.id, index * GiB, session=session.id, epoch=session.epoch, timeout=5)
-    await term.attachments.close(entry.id, session.id)
+    await term.opener.close(entry.id, session.id)
     return entry.id
 
 
@@ -132,7 +132,7 @@ async def test_cleaner_retries_the_work_that_has_failed(cluster: MiniCluster, im
 
 async def test_chain_is_flattened_at_every_fourth_link_and_has_a_limit(pooled: MiniCluster) -> None:
     chain = [await create_allocated(pooled, "/0")]
-    for number in range(1, admission.MAX_CHAIN + 1):
+    for number in range(1, chains.MAX_CHAIN + 1):
         chain.append((await pooled.term.clones.clone(chain[-1], 0, CloneTarget(f"/{number}"), 5)).id)
     entries = pooled.term.context.tables.entries
     assert [number for number, volume in enumerate(chain) if entries[volume].flattening] == list(range(4, 32, 4))

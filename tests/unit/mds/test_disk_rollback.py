@@ -40,7 +40,7 @@ async def test_rolled_back_disk_is_rejected(pooled: Cluster) -> None:
     with pytest.raises(FailedPrecondition, match="lost acknowledged writes"):
         await disk.register()
     # An administrator can accept the disk as a last resort.
-    await pooled.term.topology.set_state(disk.id, READWRITE)
+    await pooled.term.admin_states.set_state(disk.id, READWRITE)
     await disk.register()
 
 

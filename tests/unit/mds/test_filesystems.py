@@ -19,7 +19,7 @@ MOUNT = pb.Mount(id=77, node="node1", path="/mnt")
 
 async def with_metaservers(cluster: Any) -> Any:
     await cluster.add_disks(3, kind=META)
-    await cluster.term.topology.create_pool("fs_meta", copysets=2, kind=META)
+    await cluster.term.pool_creation.create_pool("fs_meta", copysets=2, kind=META)
     return cluster.term.filesystems
 
 

@@ -40,12 +40,12 @@ async def test_health_state_follows_chunkserver_failures(pooled: Cluster) -> Non
 
 
 async def test_drain_without_target_is_reported_as_stuck(pooled: Cluster) -> None:
-    await pooled.term.topology.set_state(2, PENDING)
+    await pooled.term.admin_states.set_state(2, PENDING)
     await pooled.drive()
     assert pooled.words() == ("degraded", ["drain_stuck"])
     (reason,) = pooled.term.health.evaluate()
     assert "chunkserver 2 " in reason.message and "curve chunkserver activate 2" in reason.message
-    await pooled.term.topology.set_state(2, READWRITE)
+    await pooled.term.admin_states.set_state(2, READWRITE)
     assert pooled.words() == ("healthy", [])
 
 
@@ -70,7 +70,7 @@ async def test_lost_disk_being_drained_is_reported_as_draining(cluster: Cluster)
     await cluster.with_pool(disks=4, copysets=4)
     cluster.disks[0].up = False
     await cluster.beats(6)
-    await cluster.term.topology.set_state(1, PENDING)
+    await cluster.term.admin_states.set_state(1, PENDING)
     (reason,) = cluster.term.health.evaluate()
     assert reason.code == "chunkserver_unstable"
     assert "is being drained" in reason.message and "rebuilt elsewhere" not in reason.message
@@ -93,7 +93,7 @@ async def test_rebuild_is_announced_only_if_a_disk_can_take_the_replicas(
 
 async def test_cluster_stays_healthy_while_drain_makes_progress(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
-    await cluster.term.topology.set_state(1, PENDING)
+    await cluster.term.admin_states.set_state(1, PENDING)
     for _ in range(80):
         assert cluster.words() == ("healthy", [])
         await cluster.drive(1)

@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unauthenticated, Unavailable
 from curve_storage.mds.state.records import PoolRecord, decode
-from curve_storage.mds.topology.heartbeat import OrderKind
+from curve_storage.mds.topology.orders import OrderKind
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
@@ -83,25 +83,25 @@ async def test_registration_rejects_conflicting_zone_or_pool(cluster: Cluster) -
 
 
 async def test_pool_creation_reports_missing_zones_and_is_idempotent(cluster: Cluster) -> None:
-    topology = cluster.term.topology
+    creation = cluster.term.pool_creation
     await cluster.add_disks(2)
     with pytest.raises(FailedPrecondition, match="3 zones"):
-        await topology.create_pool("default")
+        await creation.create_pool("default")
     assert not cluster.term.context.tables.pools
     await cluster.add_disks(1)
     with pytest.raises(FailedPrecondition, match="no chunkserver has registered for it"):
-        await topology.create_pool("other")
-    made = await topology.create_pool("default", copysets=5)
-    assert (await topology.create_pool("default", copysets=5)) == made
-    assert (await topology.create_pool("default")) == made
+        await creation.create_pool("other")
+    made = await creation.create_pool("default", copysets=5)
+    assert (await creation.create_pool("default", copysets=5)) == made
+    assert (await creation.create_pool("default")) == made
     with pytest.raises(AlreadyExists, match="copysets 5, not 6"):
-        await topology.create_pool("default", copysets=6)
+        await creation.create_pool("default", copysets=6)
     assert len(cluster.term.context.tables.copysets) == 5
 
 
 async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     await cluster.add_disks(3)
-    await cluster.term.topology.create_pool("default", copysets=250)
+    await cluster.term.pool_creation.create_pool("default", copysets=250)
     # Simulate an MDS crash after the transaction that stored the first batch of copysets.
     for key in [k for k in cluster.pairs if k.startswith("state/copyset/")][100:]:
         del cluster.pairs[key]
@@ -114,7 +114,7 @@ async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     assert "pool_incomplete" in cluster.words()[1]
     with pytest.raises(FailedPrecondition):
         await cluster.term.namespace.create_volume("/a", 1 << 30)
-    again = await cluster.term.topology.create_pool("default", copysets=250)
+    again = await cluster.term.pool_creation.create_pool("default", copysets=250)
     assert again.id == pool.id and again.complete
     assert len(cluster.term.context.tables.copysets) == 250
 
@@ -124,7 +124,7 @@ async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
 
 async def test_create_order_is_repeated_until_replica_is_reported(cluster: Cluster) -> None:
     await cluster.add_disks(3)
-    await cluster.term.topology.create_pool("default", copysets=4)
+    await cluster.term.pool_creation.create_pool("default", copysets=4)
     disk = cluster.disks[0]
     for _ in range(2):
         answer = await disk.beat(obey=False)
@@ -334,10 +334,10 @@ async def test_repeatedly_failing_disk_is_drained(cluster: Cluster) -> None:
     (reason,) = cluster.term.health.evaluate()
     assert reason.code == "disk_error" and "failed 3 times" in reason.message
     assert f"curve chunkserver activate {bad.id}" in reason.message
-    await cluster.term.topology.retire_drained()
+    await cluster.term.admin_states.retire_drained()
     # The chunkserver can still register after a restart, for example during an upgrade.
     await bad.register()
-    await cluster.term.topology.set_state(bad.id, READWRITE)
+    await cluster.term.admin_states.set_state(bad.id, READWRITE)
     assert admin() == READWRITE
 
 
@@ -373,7 +373,7 @@ async def test_administrator_can_reactivate_failed_disk(cluster: Cluster) -> Non
         await bad.beat()
     record = cluster.term.context.tables.chunkservers[bad.id]
     assert record.admin == PENDING and record.disk_failures == (1, 2, 3)
-    await cluster.term.topology.set_state(bad.id, READWRITE)
+    await cluster.term.admin_states.set_state(bad.id, READWRITE)
     await cluster.drive()
     assert cluster.words() == ("healthy", []), "the last failure is still shown by its heartbeats"
     for at in (4, 5):
@@ -399,23 +399,23 @@ async def test_failed_disk_that_stays_down_is_replaced_immediately(cluster: Clus
 
 async def test_new_leader_retires_no_chunkserver_before_receiving_reports(pooled: Cluster) -> None:
     await pooled.add_disks(1)
-    await pooled.term.topology.set_state(4, PENDING)
+    await pooled.term.admin_states.set_state(4, PENDING)
     await pooled.lead()
-    assert await pooled.term.topology.retire_drained() == []
+    assert await pooled.term.admin_states.retire_drained() == []
     with pytest.raises(Unavailable, match="just become leader"):
-        await pooled.term.topology.set_state(4, RETIRED)
+        await pooled.term.admin_states.set_state(4, RETIRED)
     for disk in pooled.disks[:3]:
         await disk.beat()
-    assert await pooled.term.topology.retire_drained() == [4]
+    assert await pooled.term.admin_states.retire_drained() == [4]
 
 
 async def test_drained_chunkserver_is_emptied_and_permanently_retired(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
-    await cluster.term.topology.set_state(1, PENDING)
+    await cluster.term.admin_states.set_state(1, PENDING)
     with pytest.raises(FailedPrecondition, match="still holds"):
-        await cluster.term.topology.set_state(1, RETIRED)
+        await cluster.term.admin_states.set_state(1, RETIRED)
     await cluster.drive(80)
-    assert await cluster.term.topology.retire_drained() == [1]
+    assert await cluster.term.admin_states.retire_drained() == [1]
     # A retired chunkserver still receives orders to delete its remaining replicas.
     for _ in range(3):
         assert (await cluster.disks[0].beat()).retired
@@ -423,9 +423,9 @@ async def test_drained_chunkserver_is_emptied_and_permanently_retired(cluster: C
     with pytest.raises(FailedPrecondition, match="retired"):
         await cluster.disks[0].register()
     with pytest.raises(FailedPrecondition, match="permanently retired"):
-        await cluster.term.topology.set_state(1, 0)
+        await cluster.term.admin_states.set_state(1, 0)
     with pytest.raises(NotFound) as unknown:
-        await cluster.term.topology.set_state(99, 0)
+        await cluster.term.admin_states.set_state(99, 0)
     assert unknown.value.todo.endswith("curve chunkserver list"), "the list of servers has no numbers of chunkservers"
 
 
@@ -441,7 +441,7 @@ async def test_draining_lost_disk_starts_rebuild_immediately(pooled: Cluster) ->
     await pooled.beats(12)
     await pooled.drive()
     assert len(pooled.term.context.tables.copysets_of[lost.id]) == 6, "it may come back"
-    await pooled.term.topology.set_state(lost.id, PENDING)
+    await pooled.term.admin_states.set_state(lost.id, PENDING)
     await pooled.drive(80)
     assert not pooled.term.context.tables.copysets_of[lost.id]
 

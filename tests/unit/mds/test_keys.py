@@ -44,7 +44,7 @@ async def create(cluster: MiniCluster, path: str = "/v") -> EntryRecord:
 
 
 async def open_key(cluster: MiniCluster, path: str = "/v") -> bytes:
-    opened = await cluster.term.attachments.open(path, 0, epoch=0, write=False, client="", timeout=1, with_key=True)
+    opened = await cluster.term.opener.open(path, 0, epoch=0, write=False, client="", timeout=1, with_key=True)
     return opened.data_key
 
 
@@ -119,7 +119,7 @@ async def test_wrong_keyring_is_reported_and_changes_nothing(pooled: MiniCluster
     before = dict(pooled.pairs)
     await pooled.term.key_rotation.run_once()
     with pytest.raises(WrongKey, match=r"/v.*'k1'.*intact"):
-        await pooled.term.attachments.open("/v", 0, epoch=0, write=True, client="", timeout=1, with_key=True)
+        await pooled.term.opener.open("/v", 0, epoch=0, write=True, client="", timeout=1, with_key=True)
     with pytest.raises(WrongKey, match="'k1'"):
         await pooled.term.attachments.attach_shared("/v", 0, node="a", explicit=True, read_only=False, timeout=1)
     assert pooled.pairs == before and pooled.words() == ("degraded", ["key_missing", "keyring_outdated"])

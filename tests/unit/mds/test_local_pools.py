@@ -21,7 +21,7 @@ POOL = "local@a"
 
 async def add_local_pool(cluster: Any) -> PoolRecord:
     await cluster.add_disks(1, pool=POOL)
-    pool = await cluster.term.topology.create_pool(POOL)
+    pool = await cluster.term.pool_creation.create_pool(POOL)
     await cluster.beats(3)
     return pool
 
@@ -40,10 +40,10 @@ async def test_local_pool_refuses_what_needs_several_nodes(pooled: Any) -> None:
     with pytest.raises(FailedPrecondition, match="a metaserver"):
         await pooled.add_disks(1, pool="local@b", kind=META)
     with pytest.raises(InvalidArgument, match="one replica"):
-        await term.topology.create_pool("local@b", replicas=3)
+        await term.pool_creation.create_pool("local@b", replicas=3)
     for name in ("local", "default@a"):
         with pytest.raises(FailedPrecondition, match="a local pool cannot share the name"):
-            await term.topology.create_pool(name)
+            await term.pool_creation.create_pool(name)
     with pytest.raises(InvalidArgument, match="shared file system"):
         await term.namespace.create_volume("/a", GiB, pool=POOL, labels={VOLUME_LABEL: "x"})
     await term.namespace.create_volume("/a", GiB, pool=POOL)
@@ -112,7 +112,7 @@ async def test_periodic_work_is_cheap_with_500_local_pools(pooled: Any) -> None:
     pooled.sync = lambda: None
     for node in range(500):
         await pooled.add_disks(1, pool=f"local@{node}")
-        await term.topology.create_pool(f"local@{node}")
+        await term.pool_creation.create_pool(f"local@{node}")
         await term.namespace.create_volume(f"/{node}", GiB, pool=f"local@{node}")
     await pooled.beats()
     sync()
@@ -124,7 +124,7 @@ async def test_periodic_work_is_cheap_with_500_local_pools(pooled: Any) -> None:
     assert len(convert.pools(pooled.term)) == 501
     term.scheduler_loop.run_once()
     assert not await pooled.term.pool_growth.grow_pools()
-    await term.garbage_collector.limit_trashed_segments()
+    await term.purger.limit_trashed_segments()
     assert sum("curve_volume_local_fault" in str(each) for each in metrics.samples()) == 1
     print(seconds := time.process_time() - began)
     assert seconds < 1

@@ -299,7 +299,7 @@ async def test_leader_serves_when_etcd_is_too_full_for_version_update(
 async def test_session_ttl_starts_when_metadata_is_confirmed(pooled: Cluster) -> None:
     """Clients cannot renew their sessions before then."""
     entry = await pooled.term.namespace.create_volume("/a", GiB)
-    await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="database", timeout=1)
+    await pooled.term.opener.open("/a", 0, epoch=0, write=True, client="database", timeout=1)
     await pooled.lead()
     pooled.clock.advance(2 * pooled.config.session_ttl)
     await pooled.disks[0].beat()
@@ -319,12 +319,12 @@ async def test_ids_are_not_reused_after_undetected_rollback(mini: type[Cluster],
             "/a", 0, holder=NodeHolder(node), read_only=False, force=True, timeout=1
         )
         epoch = (await attach).epoch
-        open_ = cluster.term.attachments.open("/a", 0, epoch=epoch, write=True, client=node, timeout=1)
+        open_ = cluster.term.opener.open("/a", 0, epoch=epoch, write=True, client=node, timeout=1)
         session = (await open_).session
         allocate = cluster.term.segments.allocate(entry.id, 0, session=session.id, epoch=epoch, timeout=1)
         return epoch, session.generation, (await allocate).first_chunk
 
-    await cluster.term.attachments.open("/a", 0, epoch=0, write=True, client="x", timeout=1)
+    await cluster.term.opener.open("/a", 0, epoch=0, write=True, client="x", timeout=1)
     lagging = dict(cluster.pairs)
     lost = await use("n1")
     await restore(cluster, lagging)
@@ -340,10 +340,10 @@ async def test_ids_are_not_reused_after_undetected_rollback(mini: type[Cluster],
 async def test_session_newer_than_volume_record_is_fenced(pooled: Cluster) -> None:
     entry = await pooled.term.namespace.create_volume("/a", GiB)
     old = dict(pooled.pairs)
-    opened = await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
+    opened = await pooled.term.opener.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
     await restore(pooled, old)
     with pytest.raises(Fenced, match="has not issued"):
-        await pooled.term.attachments.refresh(entry.id, opened.session.id)
+        await pooled.term.opener.refresh(entry.id, opened.session.id)
     # A client's newer session affects only its own volume. The MDS continues to serve other requests.
     await pooled.term.namespace.create_volume("/b", GiB)
 
@@ -368,7 +368,7 @@ async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster
     old = dict(cluster.pairs)
     await cluster.add_disks(2)
     for number in (1, 2):
-        await cluster.term.topology.set_state(number, PENDING)
+        await cluster.term.admin_states.set_state(number, PENDING)
     for _ in range(60):
         cluster.term.scheduler_loop.run_once()
         await cluster.beats()
@@ -493,7 +493,7 @@ async def test_attach_fails_when_copyset_has_newer_epoch_than_metadata(pooled: C
     from curve_storage.errors import Fenced
 
     entry = await pooled.term.namespace.create_volume("/a", GiB)
-    opened = await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
+    opened = await pooled.term.opener.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
     await pooled.term.segments.allocate(entry.id, 0, session=opened.session.id, epoch=1, timeout=1)
 
     def refuse(kind: int, key: tuple[int, int]) -> None:

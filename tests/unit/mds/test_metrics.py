@@ -78,7 +78,7 @@ async def test_remaining_rebuild_bytes_fall_to_zero_during_drain(cluster: Any) -
     for disk in cluster.disks:
         disk.used = 6 * GiB
     await cluster.beats(1)
-    await cluster.term.topology.set_state(1, PENDING)
+    await cluster.term.admin_states.set_state(1, PENDING)
     assert read(cluster, "curve_rebuild_remaining_bytes") == {"": 6 * GiB}
     await cluster.drive(80)
     assert read(cluster, "curve_rebuild_remaining_bytes") == {"": 0}

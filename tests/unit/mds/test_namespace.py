@@ -223,10 +223,10 @@ async def test_delete_rejects_attached_or_open_volume(pooled: Cluster) -> None:
     with pytest.raises(InUse, match="attached to node n1"):
         await term.namespace.delete("/a", 0, force=True)
     await term.attachments.release("/a", 0, holder=NodeHolder("n1"))
-    opened = await term.attachments.open("/a", 0, epoch=0, write=True, client="host/1", timeout=5)
+    opened = await term.opener.open("/a", 0, epoch=0, write=True, client="host/1", timeout=5)
     with pytest.raises(InUse, match="host/1"):
         await term.namespace.delete("/a", 0, force=False)
-    await term.attachments.close(made.id, opened.session.id)
+    await term.opener.close(made.id, opened.session.id)
     await term.namespace.delete("/a", 0, force=False)
 
 

@@ -22,7 +22,7 @@ async def written(cluster: Cluster, path: str, node: str) -> Any:
     await term.attachments.attach(
         path, 0, holder=NodeHolder(node), read_only=False, force=False, timeout=3, by="driver"
     )
-    opened = await term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=3)
+    opened = await term.opener.open(path, 0, epoch=0, write=True, client="c", timeout=3)
     await term.segments.allocate(opened.entry.id, 0, session=opened.session.id, epoch=opened.session.epoch, timeout=3)
     term.node_liveness.record_session_contact(opened.entry, opened.session)
     return opened
@@ -41,9 +41,9 @@ async def test_fencing_unresponsive_node_affects_only_requested_volumes_it_holds
     term = await pooled.lead()
     await pooled.beats(1)
     with pytest.raises(Fenced):
-        await term.attachments.refresh(a.entry.id, a.session.id)
+        await term.opener.refresh(a.entry.id, a.session.id)
     for other in (b, c):
-        await term.attachments.refresh(other.entry.id, other.session.id)
+        await term.opener.refresh(other.entry.id, other.session.id)
     assert len(term.node_liveness.holdings()["n1"].volumes) == 2, "it stays the holder"
 
 
@@ -107,7 +107,7 @@ async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled:
     await written(pooled, "/a", "n1")
     await pooled.beats(10)
     term = pooled.term
-    reader = await term.attachments.open("/a", 0, epoch=0, write=False, client="c", timeout=3)
+    reader = await term.opener.open("/a", 0, epoch=0, write=False, client="c", timeout=3)
     term.node_liveness.record_session_contact(reader.entry, reader.session)
     await term.namespace.create_volume("/b", GiB)
     await term.attachments.attach("/b", 0, holder=NodeHolder("n1"), read_only=False, force=False, timeout=3)
@@ -154,10 +154,10 @@ async def test_node_fenced_before_opening_volume_cannot_open_it_later(pooled: Cl
     await term.node_liveness.fence("n1", 30, [old.id], 3)
     await attachments.release("/a", 0, holder=NodeHolder("n1"))
     new = await attachments.attach("/a", 0, holder=NodeHolder("n2"), read_only=False, force=False, timeout=3)
-    opened = await attachments.open("/a", 0, epoch=new.epoch, write=True, client="c", timeout=3, host="two")
+    opened = await pooled.term.opener.open("/a", 0, epoch=new.epoch, write=True, client="c", timeout=3, host="two")
     with pytest.raises(Fenced):
-        await attachments.open("/a", 0, epoch=old.epoch, write=True, client="c", timeout=3, host="one")
-    await attachments.refresh(old.id, opened.session.id)
+        await pooled.term.opener.open("/a", 0, epoch=old.epoch, write=True, client="c", timeout=3, host="one")
+    await pooled.term.opener.refresh(old.id, opened.session.id)
 
 
 async def test_node_reports_only_its_own_volumes_as_broken_and_must_repeat_that(pooled: Cluster) -> None:

@@ -62,6 +62,6 @@ async def test_interrupted_pool_deletion_blocks_recreation_and_can_be_resumed(po
     core = pooled.term.context
     await core.state.commit(replace(pool, complete=False, deleting=True), delete=[core.tables.copysets[pool.id, 1]])
     with pytest.raises(FailedPrecondition, match="being deleted"):
-        await pooled.term.topology.create_pool("second", copysets=4)
+        await pooled.term.pool_creation.create_pool("second", copysets=4)
     await pooled.term.pool_deletion.delete_pool("second")
     assert pool.id not in core.tables.pools

@@ -107,7 +107,7 @@ async def test_allocated_but_unwritten_space_does_not_move_replicas() -> None:
 
 async def outgrown(cluster: MiniCluster, added: int = 3, kind: int = 0, copysets: int = 0) -> None:
     await cluster.add_disks(3, kind=kind, pool="default")
-    await cluster.term.topology.create_pool("default", kind=kind, copysets=copysets)
+    await cluster.term.pool_creation.create_pool("default", kind=kind, copysets=copysets)
     await cluster.beats(2)
     await cluster.add_disks(added, kind=kind, pool="default")
     await cluster.beats(11)
@@ -120,7 +120,7 @@ async def test_pool_grows_unless_its_size_is_fixed(cluster: MiniCluster, kind: i
     (pool,) = convert.pools(cluster.term)
     assert pool.copysets == pool.copysets_healthy == result
     assert await cluster.term.pool_growth.grow_pools() == 0
-    assert (await cluster.term.topology.create_pool("default", kind=kind, copysets=copysets)).copysets == result
+    assert (await cluster.term.pool_creation.create_pool("default", kind=kind, copysets=copysets)).copysets == result
 
 
 @pytest.mark.parametrize("applied", [False, True])
@@ -178,7 +178,7 @@ async def test_growth_is_dropped_if_the_topology_changes_during_its_planning(clu
     await (
         cluster.term.pool_deletion.delete_pool("default")
         if change == "delete"
-        else cluster.term.topology.set_state(4, PENDING)
+        else cluster.term.admin_states.set_state(4, PENDING)
     )
     assert await growth == 0
     assert len(context.tables.copysets) == (0 if change == "delete" else 24)
@@ -196,7 +196,7 @@ async def test_new_copysets_avoid_full_and_silent_disks(cluster: MiniCluster) ->
 
 async def test_growth_waits_for_a_machine_without_which_replicas_would_share_one(cluster: MiniCluster) -> None:
     await cluster.add_disks(3, zones=1)
-    await cluster.term.topology.create_pool("default", zones=1)
+    await cluster.term.pool_creation.create_pool("default", zones=1)
     await cluster.add_disks(3, zones=1)
     context = cluster.term.context
     for record in list(context.tables.chunkservers.values()):
@@ -233,7 +233,7 @@ async def test_scatter_width_follows_the_copysets(cluster: MiniCluster) -> None:
 
 async def test_only_writable_disk_of_a_zone_does_not_get_too_many_copysets(cluster: MiniCluster) -> None:
     await cluster.add_disks(3)
-    await cluster.term.topology.create_pool("default")
+    await cluster.term.pool_creation.create_pool("default")
     await cluster.add_disks(42)
     for disk in cluster.disks[3::3]:
         disk.state = replace(disk.state, disk=DiskState.FULL)

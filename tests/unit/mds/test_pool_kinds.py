@@ -40,15 +40,15 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     assert len({disk.id for disk in cluster.disks}) == 8, "ids are raft's node ids: one counter"
     blocks, metas = ({d.id for d in cluster.disks if d.kind == kind} for kind in (BLOCK, META))
     core = cluster.term.context
-    topology = cluster.term.topology
+    creation = cluster.term.pool_creation
 
-    await topology.create_pool("fs_meta", copysets=4, kind=META)
+    await creation.create_pool("fs_meta", copysets=4, kind=META)
     with pytest.raises(FailedPrecondition, match="no pool"):
         cluster.term.space.unprovisioned_bytes("default")
     assert [pool.left for pool in convert.pools(cluster.term)] == [0]
-    await topology.create_pool("default", copysets=6)
+    await creation.create_pool("default", copysets=6)
     with pytest.raises(AlreadyExists, match="kind"):
-        await topology.create_pool("fs_meta", copysets=4)
+        await creation.create_pool("fs_meta", copysets=4)
     await cluster.beats(3)
     pools = {pool.name: pool for pool in core.tables.pools.values()}
     assert set(core.members_of_pool(pools["default"])) <= blocks

@@ -46,8 +46,8 @@ from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING, RETIRED
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.mds.volumes.facts import VolumeFacts
+from curve_storage.mds.volumes.opening import OpenedVolume
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import filesystems_pb2
@@ -115,7 +115,7 @@ class RestoreHarness:
         if self.term.namespace.lookup([path[1:]]) is None:
             await self.term.namespace.create_volume(path, size)
         await self.term.attachments.attach(path, 0, holder=NodeHolder(node), read_only=False, force=True, timeout=1)
-        opened = await self.term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=1)
+        opened = await self.term.opener.open(path, 0, epoch=0, write=True, client="c", timeout=1)
         await self.term.facts.record(opened.entry.id, 8)
         return opened
 
@@ -194,7 +194,7 @@ async def test_live_writer_keeps_its_session_and_segments_after_restore(scene: R
     unwritten = await scene.write(opened, 2)
     await scene.restore(backup)
     assert scene.term.sessions.live_writers(opened.entry.id) == [opened.session]
-    entry = (await scene.term.attachments.refresh(opened.entry.id, opened.session.id)).entry
+    entry = (await scene.term.opener.refresh(opened.entry.id, opened.session.id)).entry
     assert (entry.holder, entry.size, scene.found) == (NodeHolder("n2"), 4 * GiB, [])
     assert scene.term.context.tables.segments[entry.id] == {1: written, 2: unwritten}
     with pytest.raises(InUse):
@@ -212,8 +212,8 @@ async def test_restore_fences_a_writer_whose_takeover_was_interrupted(scene: Res
     fenced = {key for _, epoch, key in scene.cluster.fences() if epoch > taken.epoch}
     assert fenced == scene.term.context.tables.copysets.keys()
     with pytest.raises(Fenced):
-        await scene.term.attachments.refresh(opened.entry.id, opened.session.id)
-    again = scene.term.attachments.open("/a", 0, epoch=opened.session.epoch, write=True, client="c", timeout=1)
+        await scene.term.opener.refresh(opened.entry.id, opened.session.id)
+    again = scene.term.opener.open("/a", 0, epoch=opened.session.epoch, write=True, client="c", timeout=1)
     assert (await again).session.epoch > taken.epoch, "its node may open it as it was attached"
 
 
@@ -413,8 +413,8 @@ async def test_interrupted_restore_of_swapped_paths_and_a_rollback_is_repeated(
     backup = dict(scene.cluster.pairs)
     (snapshot,) = await term.snapshots.create([volume], "s", skip_flush=True, timeout=1)
     await term.attachments.release("/a", 0, holder=None)
-    await term.attachments.close(volume, volumes[0].session.id)
-    await term.clones.rollback(volume, snapshot.sn, "", 1)
+    await term.opener.close(volume, volumes[0].session.id)
+    await term.rollbacks.rollback(volume, snapshot.sn, "", 1)
     tables = term.context.tables
     for chunk, copyset in tables.segments[volume][0].chunks():
         scene.allocate((1, copyset), [(chunk, volume)], written=True)
@@ -474,7 +474,7 @@ async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene
     cluster = scene.cluster
     backup = dict(cluster.pairs)
     await cluster.add_disks(3)
-    await scene.term.topology.set_state(1, PENDING)
+    await scene.term.admin_states.set_state(1, PENDING)
     await cluster.drive()
     pool = await cluster.add_pool("second")
     cluster.lose(cluster.disks[0])
@@ -606,7 +606,7 @@ async def test_restore_does_not_wait_for_chunkservers_that_were_added_and_retire
     await cluster.add_disks(3)
     await cluster.beats(int(cluster.config.heartbeat.grace))
     for disk in cluster.disks[3:]:
-        await scene.term.topology.set_state(disk.id, RETIRED)
+        await scene.term.admin_states.set_state(disk.id, RETIRED)
         disk.up = False
     await asyncio.wait_for(scene.restore(backup), 30)
     assert scene.found == []
@@ -709,7 +709,8 @@ def test_restore_finds_the_latest_placement_after_any_series_of_losses(original:
                 part.written = part.allocated = part.allocated | 1 << position
                 part.generations += ((position, generation),) if generation else ()
         traces = VolumeTraces(has_data={first: True}, found={first: parts})
-        layout = SegmentLayout(Tables(), facts, traces, None if lost is None else [(1, lost)])
+        unreached = [] if lost is None else [(1, lost)]
+        layout = SegmentLayout(Tables(), facts, traces, has_skipped=bool(unreached), unreached=unreached)
         layout.place(0)
         return list(layout.puts[0].copyset_ids()), bool(layout.incomplete)
 
@@ -771,10 +772,10 @@ async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: 
 async def test_incomplete_fence_keeps_the_attachment_exclusive(scene: RestoreHarness) -> None:
     attachments = scene.term.attachments
     await scene.write(await scene.opened("/a"), 0, 0)
-    await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="old")
+    await scene.term.opener.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="old")
     for disk in scene.cluster.disks:
         disk.up = False
     with pytest.raises(Unavailable):
-        await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="new")
+        await scene.term.opener.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="new")
     with pytest.raises(InUse):
         await attachments.attach("/a", 0, holder=NodeHolder("n2"), read_only=False, force=False, timeout=1)

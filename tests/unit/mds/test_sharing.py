@@ -38,7 +38,7 @@ async def test_only_a_node_with_a_writable_attachment_can_acquire(term: Any) -> 
 
 async def test_node_cannot_get_a_write_token_by_imitating_the_owner(term: Any) -> None:
     async def open_as(node: str) -> Any:
-        return await term.attachments.open(
+        return await term.opener.open(
             "/v", 0, epoch=0, write=True, client="", timeout=3, host="a", node=node, shared_node=node
         )
 
@@ -49,7 +49,7 @@ async def test_node_cannot_get_a_write_token_by_imitating_the_owner(term: Any) -
     with pytest.raises(PermissionDenied):
         await open_as("b")
     with pytest.raises(Fenced):
-        await term.attachments.refresh(opened.entry.id, opened.session.id, "b")
+        await term.opener.refresh(opened.entry.id, opened.session.id, "b")
 
 
 async def test_kinds_of_attachment_cannot_be_mixed(term: Any) -> None:

@@ -20,7 +20,7 @@ from curve_storage.errors import (
 from curve_storage.mds.snapshots import flushes, registry
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import SnapshotRecord
-from curve_storage.mds.volumes.attachment import OpenedVolume
+from curve_storage.mds.volumes.opening import OpenedVolume
 from curve_storage.model.holder import NodeHolder
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import GiB
@@ -29,7 +29,7 @@ from tests.unit.mds.conftest import MiniCluster
 
 
 async def open_writer(cluster: MiniCluster, volume: int) -> OpenedVolume:
-    return await cluster.term.attachments.open(
+    return await cluster.term.opener.open(
         "", volume, epoch=0, write=True, client="db-host:42", timeout=5, host="machine"
     )
 
@@ -45,7 +45,7 @@ async def volume(pooled: MiniCluster) -> int:
     entry = await term.namespace.create_volume("/v", 2 * GiB)
     session = (await open_writer(pooled, entry.id)).session
     await term.segments.allocate(entry.id, 0, session=session.id, epoch=session.epoch, timeout=5)
-    await term.attachments.close(entry.id, session.id)
+    await term.opener.close(entry.id, session.id)
     return entry.id
 
 
@@ -143,18 +143,18 @@ async def test_object_store_is_not_rolled_back_and_its_label_is_not_cloned(poole
     await pooled.term.namespace.update("", volume, throttle=None, labels={VOLUME_LABEL: "files"})
     snapshot = await take(pooled, volume)
     with pytest.raises(FailedPrecondition, match="objects of a file system"):
-        await pooled.term.clones.rollback(volume, snapshot.sn, "", 5)
+        await pooled.term.rollbacks.rollback(volume, snapshot.sn, "", 5)
     assert not (await pooled.term.clones.clone(volume, snapshot.sn, CloneTarget("/c"), 5)).labels
 
 
 async def test_rollback_needs_an_unused_volume_and_is_not_repeated(pooled: MiniCluster, volume: int) -> None:
     snapshot = await take(pooled, volume)
-    clones = pooled.term.clones
-    done = await clones.rollback(volume, snapshot.sn, "first", 5)
+    rollbacks = pooled.term.rollbacks
+    done = await rollbacks.rollback(volume, snapshot.sn, "first", 5)
     await open_writer(pooled, volume)
-    assert (await clones.rollback(volume, snapshot.sn, "first", 5)).epoch == done.epoch
+    assert (await rollbacks.rollback(volume, snapshot.sn, "first", 5)).epoch == done.epoch
     with pytest.raises(InUse, match="db-host:42"):
-        await clones.rollback(volume, snapshot.sn, "second", 5)
+        await rollbacks.rollback(volume, snapshot.sn, "second", 5)
 
 
 async def test_purged_volume_keeps_its_chunks_until_its_last_snapshot_goes(pooled: MiniCluster, volume: int) -> None:

@@ -38,9 +38,9 @@ class Pool:
         """Create a volume with its first segment, and make it store `written` GiB."""
         labels[CLAIM_LABEL] = name.replace("-", "/")
         volume = (await self.term.namespace.create_volume(f"/{name}", size * GiB, labels=labels)).id
-        session = (await self.term.attachments.open("", volume, epoch=0, write=True, client="", timeout=5)).session
+        session = (await self.term.opener.open("", volume, epoch=0, write=True, client="", timeout=5)).session
         await self.term.segments.allocate(volume, 0, session=session.id, epoch=session.epoch, timeout=5)
-        await self.term.attachments.close(volume, session.id)
+        await self.term.opener.close(volume, session.id)
         await self.stores(name, allocated=written, unshared=written)
 
     async def stores(self, name: str, allocated: float, held: float = 0, unshared: float = 0, **shared: float) -> None:
@@ -264,7 +264,7 @@ async def test_empty_clones_do_not_pile_up_in_the_trash(pool: Pool, monkeypatch:
     for run in range(200):
         await pool.clone("a-data", snapshot.sn, f"a-{run}")
         await pool.delete(f"a-{run}")
-    await pool.term.garbage_collector.limit_trashed_segments()
+    await pool.term.purger.limit_trashed_segments()
     assert set(await pool.trash()) == {"a-real", "b-empty", *(f"a-{run}" for run in range(2, 200))}
 
 
@@ -291,7 +291,7 @@ async def test_outage_does_not_shrink_the_trash(pool: Pool, monkeypatch: pytest.
     await pool.cluster.beats(3600)
     assert convert.pools(pool.term)[0].capacity == 0
     collector = pool.term.garbage_collector
-    await (collector.limit_trashed_segments() if cause == "segments" else collector.relieve_full_disks())
+    await (pool.term.purger.limit_trashed_segments() if cause == "segments" else collector.relieve_full_disks())
     assert [each.status != DELETING for each in pool.tables.trashed()] == [True]
 
 

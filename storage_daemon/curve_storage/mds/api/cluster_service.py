@@ -81,7 +81,7 @@ class TopologyService(Service, rpc.TopologyServicer):
         term = await self._confirmed_term(context)
         is_first = not term.context.tables.pools
         pool = await term.run(
-            term.topology.create_pool(
+            term.pool_creation.create_pool(
                 request.name,
                 replicas=request.replicas,
                 copysets=request.copysets,
@@ -93,7 +93,7 @@ class TopologyService(Service, rpc.TopologyServicer):
         # A new cluster has no data that a rollback to an older release would need, so it can use all features at once.
         if is_first:
             await term.run(term.feature_levels.raise_for_first_pool())
-        await term.topology.wait_for_leaders(pool, min(term.context.config.pool_wait, time_left(context)))
+        await term.pool_creation.wait_for_leaders(pool, min(term.context.config.pool_wait, time_left(context)))
         return pb.PoolReply(pool=convert.pool(term, pool))
 
     async def DeletePool(self, request: pb.DeletePoolRequest, context: Context[Any, Any]) -> pb.Empty:
@@ -147,7 +147,7 @@ class TopologyService(Service, rpc.TopologyServicer):
         if term.restore.running:
             raise term.version_guard.restore_in_progress_error()
         await term.run(
-            term.topology.set_state(
+            term.admin_states.set_state(
                 request.chunkserver_id, request.admin, require_destination=request.require_destination
             )
         )

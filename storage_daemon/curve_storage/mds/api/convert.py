@@ -75,7 +75,7 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
         origin=pb.Origin(volume_id=origin.volume, sn=origin.sn, name=origin.name) if origin else None,
         dependent=bool(entry.sources),
         flattening=entry.flattening,
-        flatten_percent=term.clones.get_flatten_percent(entry.id),
+        flatten_percent=term.flattening.get_percent(entry.id),
         restore=_volume_restore(term, entry),
         encrypted=entry.data_key is not None,
         master_key=entry.data_key.master if entry.data_key else "",

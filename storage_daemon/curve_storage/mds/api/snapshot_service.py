@@ -207,13 +207,13 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
     async def Flatten(self, request: mds_pb2.VolumeRef, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term = await self._term_for_client(context)
         entry = term.namespace.find_volume(request.path, request.id)
-        return await _volume_reply(term, await term.run(term.clones.start_flattening(entry.id)), context)
+        return await _volume_reply(term, await term.run(term.flattening.start(entry.id)), context)
 
     async def Rollback(self, request: pb.RollbackRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
         term = await self._term_for_client(context)
         volume, sn = _source(term, request.snapshot)
         holder = _decode_replication(request.holder)
-        entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context), holder))
+        entry = await term.run(term.rollbacks.rollback(volume, sn, request.request_id, time_left(context), holder))
         return await _volume_reply(term, entry, context)
 
     async def PollFlushes(self, request: pb.PollFlushesRequest, context: Context[Any, Any]) -> pb.PollFlushesReply:

@@ -29,7 +29,8 @@ from curve_storage.mds.api.authorization import check_server
 from curve_storage.mds.api.base import Context, Service, calling_node, record_facts, time_left
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import DELETING, EntryRecord
-from curve_storage.mds.volumes.attachment import OpenedVolume, check_node
+from curve_storage.mds.volumes.attachment import check_node
+from curve_storage.mds.volumes.opening import OpenedVolume
 from curve_storage.model import volume_properties
 from curve_storage.model.holder import NodeHolder, describe_holder, get_node_name
 from curve_storage.proto import mds_pb2 as pb
@@ -243,7 +244,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         _restrict_server(term, request.volume.path, request.volume.id)
         shared_node = calling_node() or request.shared_node
         opened: OpenedVolume = await term.run(
-            term.attachments.open(
+            term.opener.open(
                 request.volume.path,
                 request.volume.id,
                 epoch=request.epoch,
@@ -276,13 +277,13 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     ) -> pb.RefreshSessionReply:
         term = await self._term_for_client(context)
         _restrict_server(term, "", request.volume_id)
-        opened = await term.run(term.attachments.refresh(request.volume_id, request.session, calling_node()))
+        opened = await term.run(term.opener.refresh(request.volume_id, request.session, calling_node()))
         term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or request.shared_node)
         return pb.RefreshSessionReply(volume=convert.volume(term, opened.entry), token=opened.token)
 
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         _restrict_server(await self._confirmed_term(context), "", request.volume_id)
-        await self._run(context, lambda term: term.attachments.close(request.volume_id, request.session))
+        await self._run(context, lambda term: term.opener.close(request.volume_id, request.session))
         # The ID of a session that can write begins with "w.".
         if request.session.startswith("w."):
             await self._run(context, lambda term: term.facts.try_to_record(request.volume_id))

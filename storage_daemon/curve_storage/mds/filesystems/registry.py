@@ -151,7 +151,7 @@ class FilesystemRegistry:
                 copysets = self._place_partitions(pool or DEFAULT_META_POOL, (), partitions)
                 with self._allocating_in(copysets):
                     # IDs start from the wall time in seconds, so that none is issued again after a loss of metadata.
-                    filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.next_epoch(0))
+                    filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.wall_seconds())
                 prefix = f"{name}-{context.rng.getrandbits(64):016x}"
                 known = FilesystemRecord(
                     id=filesystem_id,
@@ -199,7 +199,7 @@ class FilesystemRegistry:
                 return
             if keys.needs_rewrap(context.tables, key) and (new := keys.rewrap(key, record.name)):
                 # The version must also exceed those that a restore of etcd has forgotten.
-                version = context.next_epoch(record.key_version)
+                version = context.next_version(record.key_version)
                 await context.state.commit(replace(record, data_key=new, key_version=version))
 
     async def confirm_key_record(self, filesystem_id: int, key_record: bytes) -> None:

@@ -1,26 +1,20 @@
-"""Query the copysets for what a restored metadata backup lacks: facts, segments and file system partitions.
+"""Query the copysets for what a restored metadata backup lacks: volume records, segments and file system partitions.
 
-A volume's *facts* are the copy of its records that a few copysets keep (see `volumes.facts`). A segment's chunks are
-spread over copysets, each of which reports its *part*. A segment is identified by the ID of its first chunk.
+The result has the *traces* of each volume, which are all that the copysets report about it. They include its *facts*,
+the copy of its records that a few copysets keep. A segment's chunks are spread over copysets, each of which reports its
+*part*. A segment is identified by the ID of its first chunk. `tables` has the records that were loaded from the backup.
 
-A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. The administrator
-can later give up its data. The affected chunks are then *reallocated* in other copysets, with a higher *generation*.
-A later restore tells from the generation which of two chunks is the current one.
+To save memory, the parts of a segment are dropped if the backup has a record of it that can be trusted. A later reply
+can cast doubt on that record, when some parts are already gone. The inventory is therefore taken in *passes*:
 
-The result is a set of *traces* for each volume, from which `restore.volumes` and `restore.segments` derive its records.
-"The metadata" below means the records that were loaded from the backup. A segment in it is either *recorded*, as part
-of its volume or of a snapshot, or *freed*: out of use, although its chunks remain allocated until the volume is
-removed.
-
-To save memory, the parts of a recorded segment are dropped if its record can be trusted. A later reply can show that
-the record is *doubtful* after all, when some parts are already gone. The caller therefore takes the inventory in
-*passes*. Each pass asks all copysets again, and starts with the `reallocated` and `skipped` that earlier passes have
-found. Only the last pass is used, which is the first that adds to neither.
+1. Ask all copysets, and keep the parts of the segments that are known to be doubtful.
+2. If that has revealed further `Doubts`, discard everything else and go back to step 1.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 import msgspec
@@ -30,6 +24,7 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.wire.inventory import DELETED, Inventory, InventoryRequest, PartitionInventory, SegmentPart
@@ -37,6 +32,22 @@ from curve_storage.wire.messages import MessageType, group_id
 
 _TIMEOUT = 5.0
 _CONCURRENT_COPYSETS = 16
+
+
+@dataclass(slots=True)
+class Doubts:
+    """The reasons not to trust the backup's records of segments.
+
+    If a copyset does not answer, an administrator can restore without it, and then give up its data. Its chunks are
+    then *reallocated* in other copysets, with a higher *generation*. A backup from before that names the old copysets.
+
+    Attributes:
+        reallocated: The (volume ID, first chunk) of each recorded segment that is known to have a reallocated chunk.
+        unanswered: The copysets that did not answer in an earlier pass, and so cannot report reallocated chunks.
+    """
+
+    reallocated: set[tuple[int, int]] = field(default_factory=set)
+    unanswered: set[CopysetKey] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -54,9 +65,8 @@ class VolumeTraces:
         cut_version: The highest version of its list of snapshots that a copyset has.
         generation: The highest generation of any of its chunks.
         has_data: For each of its segments that is not freed, by first chunk, whether it has data now or in a snapshot.
-        found: The parts of the segments that the restored metadata lacks or may place wrongly, by first chunk and
-            copyset.
-        freed: The parts of the segments that the restored metadata has freed, as long as none of them has data.
+        found: The parts of the segments without a trusted record, by first chunk and copyset.
+        freed: The parts of the segments that the backup lists as out of use (*freed*), while none of them has data.
     """
 
     facts: bytes = b""
@@ -82,18 +92,25 @@ class ClusterInventory:
         partitions: The file system partitions on the metaservers, each with its copyset.
         level: The highest feature level that any copyset has reached.
         unreached: The error for each copyset that did not respond.
-        reallocated: The volume ID and first chunk of each recorded segment with a reallocated chunk. Its record is
-            doubtful, because the backup may predate the reallocation.
-        skipped: The copysets that this restore has skipped in its earlier passes. The record of a segment with a chunk
-            in one of them is doubtful, because that copyset cannot report whether the chunk was reallocated.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
     partitions: list[tuple[CopysetKey, PartitionInventory]] = field(default_factory=list)
     level: int = 0
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
-    reallocated: set[tuple[int, int]] = field(default_factory=set)
-    skipped: set[CopysetKey] = field(default_factory=set)
+    doubts: Doubts = field(default_factory=Doubts)
+
+
+async def take_in_passes(ask_all_copysets: Callable[[ClusterInventory], Awaitable[None]]) -> ClusterInventory:
+    """Return the inventory of the first pass that reveals no further doubts. The argument fills in one pass."""
+    known = Doubts()
+    while True:
+        inventory = ClusterInventory(doubts=Doubts(set(known.reallocated), known.unanswered))
+        await ask_all_copysets(inventory)
+        after_pass = Doubts(inventory.doubts.reallocated, known.unanswered.union(inventory.unreached))
+        if after_pass == known:
+            return inventory
+        known = after_pass
 
 
 async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
@@ -152,13 +169,12 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
     traces = inventory.volumes[part.volume]
     first_chunk = part.first_chunk
     segment_key = (part.volume, first_chunk)
-    is_recorded = _is_recorded(tables, part, inventory.skipped)
+    has_record = _has_usable_record(tables, part, inventory.doubts.unanswered)
 
     if part.generations:
         traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
-        if is_recorded:
-            # The record may predate the new allocation, and so name the wrong copysets.
-            inventory.reallocated.add(segment_key)
+        if has_record:
+            inventory.doubts.reallocated.add(segment_key)
 
     # A freed segment needs no new record, so its parts are set aside in `freed`. If one turns out to have data, the
     # record cannot be trusted, and all of them move to `found`, so that the segment is examined again.
@@ -169,26 +185,25 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
         traces.found[first_chunk] = traces.freed.pop(first_chunk)
 
     traces.has_data[first_chunk] = bool(part.written) or traces.has_data.get(first_chunk, False)
-    # Keep the part only if the segment's record must be rebuilt. If that turns out later, the next pass keeps it.
-    if not is_recorded or segment_key in inventory.reallocated:
+    if not has_record or segment_key in inventory.doubts.reallocated:
         traces.found.setdefault(first_chunk, {})[key] = part
 
 
-def _is_recorded(tables: Tables, part: SegmentPart, skipped: set[CopysetKey]) -> bool:
-    """Return whether a segment has a record that can be trusted, unless the segment proves to be reallocated.
-
-    Otherwise the record must be rebuilt from the parts. There are three such cases:
-
-    - An earlier restore has left the segment incomplete. The copysets that it lacked may answer now.
-    - The metadata has the segment neither in its volume nor in a snapshot.
-    - The record names a copyset that this restore has skipped.
-    """
+def _has_usable_record(tables: Tables, part: SegmentPart, unanswered: set[CopysetKey]) -> bool:
+    """Return whether the backup has a complete record of a segment, with no copyset among the `unanswered`."""
+    # An earlier restore has recorded such a segment without all of its copysets, which may answer now.
     if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
         return False
-    segment = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
-    # If it is not the volume's present segment at its position, it may be a *held* one, which only snapshots use.
-    if segment is None or segment.first_chunk != part.first_chunk:
-        if (held := tables.held.get(part.volume, {}).get(part.first_chunk)) is None:
-            return False
-        segment = held.segment
-    return not skipped or skipped.isdisjoint((segment.pool, copyset) for copyset in segment.copyset_ids())
+    segment = _find_record(tables, part)
+    if segment is None:
+        return False
+    return not unanswered or unanswered.isdisjoint((segment.pool, copyset) for copyset in segment.copyset_ids())
+
+
+def _find_record(tables: Tables, part: SegmentPart) -> SegmentRecord | None:
+    """Return the record of a segment that is either in its volume, or *held* for the volume's snapshots."""
+    present = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
+    if present is not None and present.first_chunk == part.first_chunk:
+        return present
+    held = tables.held.get(part.volume, {}).get(part.first_chunk)
+    return None if held is None else held.segment

@@ -1,25 +1,16 @@
-"""Derive the records of volumes and snapshots from the facts in the copysets. This module performs no I/O.
+"""Derive the records of volumes and snapshots from what the copysets report. This module performs no I/O.
 
 This is part of a metadata restore, in which `tables` begins with the contents of a backup of etcd that may be outdated.
-A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep (see `mds.volumes.facts`). Its
-*traces* are all that the copysets have reported about it (see `inventory`). `traces.found` has the segments that they
-store, but that the restored metadata lacks or may place wrongly.
+A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep. Its *traces* are all that the
+copysets have reported about it, including those facts.
 
 The facts take precedence over the backup, even over a later change that the backup has. Nothing can have relied on a
 change that never reached the homes, and an earlier restore of another backup may have continued without it.
-
-A copyset is *skipped* if it does not answer and the administrator has chosen to restore without it. A *cut* is the
-versioned message that tells the copysets a volume's snapshots and the snapshot number `sn` that its writes must carry.
-
-A volume's `cut_version` is the version of its current cut, and `sent_cut_version` the one that all its copysets are
-known to have. While the first is higher, the MDS keeps sending the cut in the background. A copyset keeps only the cut
-with the highest version. `traces.sn` and `traces.cut_version` are what the copysets have reported.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from itertools import starmap
 
 from msgspec.structs import replace
 
@@ -34,21 +25,23 @@ def latest_facts(tables: Tables, volume: int, traces: VolumeTraces, *, has_skipp
     """Return the metadata (facts) from which to restore a volume, or None if nothing is left of the volume.
 
     The copy that the copysets store is preferred. If that is lost, the metadata backup is used. If the backup lacks the
-    volume too, but its segments were found, the result has no path.
+    volume too, but its segments were found, the result has no path. `has_skipped` tells that the administrator has
+    chosen to restore without some copysets that do not answer.
     """
     home = tables.homes.get(volume)
-    # `home.version` is the version of the facts that a home had committed when the backup was taken. If that is above
-    # the newest one found, a skipped copyset may have the newer facts, and the backup is used in their place.
-    if traces.facts and not (has_skipped and home and home.version > traces.version):
+    # If the backup knows of a higher version of the facts than was found, a skipped copyset may have it.
+    is_backup_newer = has_skipped and home is not None and home.version > traces.version
+    if traces.facts and not is_backup_newer:
         return VolumeFacts.decode(traces.facts)
     if volume in tables.entries:
         return VolumeFacts.of(tables, tables.entries[volume])
-    # Only segments are left. The keys of `parts` are (pool ID, copyset number), so any of them reveals the pool. All
-    # else gets default values.
-    for parts in traces.found.values():
-        pool = tables.pools[min(parts)[0]].name
-        return VolumeFacts(EntryRecord(id=volume, parent=ROOT_ID, name="", pool=pool), "", [], [])
-    return None
+    if not traces.found:
+        return None
+    # Only segments are left. Any copyset with a part of one reveals the pool. All else gets default values.
+    parts_by_copyset = next(iter(traces.found.values()))
+    pool_id, _ = min(parts_by_copyset)
+    entry = EntryRecord(id=volume, parent=ROOT_ID, name="", pool=tables.pools[pool_id].name)
+    return VolumeFacts(entry, path="", snapshots=[], writers=[])
 
 
 def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
@@ -59,7 +52,11 @@ def must_have_traces(tables: Tables, entry: EntryRecord) -> bool:
     thousands of further volumes have been removed.
     """
     home = tables.homes.get(entry.id)
-    return bool(entry.pending_clone or (home and home.version and all(key in tables.copysets for key in home.copysets)))
+    if entry.pending_clone is not None:
+        return True
+    if home is None or not home.version:
+        return False
+    return all(key in tables.copysets for key in home.copysets)
 
 
 def settle_references(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) -> None:
@@ -89,36 +86,42 @@ def hide_partial_groups(facts: VolumeFacts, volumes: Mapping[int, VolumeFacts]) 
     """Mark a restored volume's snapshots as deleted if they belong to a group snapshot that was left incomplete.
 
     A group is incomplete if only some of its volumes have recorded it. No caller was told that it succeeded.
+
+    The commit that records a snapshot also raises its volume's `sent_cut_version`, say from 5 to 8. Each snapshot of
+    the group then lists (volume ID, 8) in `group_cuts`. If that volume is restored with 5, it lacks its snapshot.
     """
 
-    # The commit that records a snapshot also raises its volume's `sent_cut_version`. `group_cuts` lists that new value
-    # for each volume of the group, so a volume with a lower one has not recorded its snapshot. A volume that was
-    # deleted since proves nothing. A `hidden` snapshot is deleted as far as users are concerned.
-    def is_missing(volume: int, cut_version: int) -> bool:
+    def lacks_snapshot(volume: int, needed_version: int) -> bool:
         entry = volumes[volume].entry if volume in volumes else None
-        return entry is not None and entry.status != DELETING and entry.sent_cut_version < cut_version
+        # A volume that was purged since proves nothing.
+        return entry is not None and entry.status != DELETING and entry.sent_cut_version < needed_version
 
-    facts.snapshots = [
-        replace(each, hidden=True) if any(starmap(is_missing, each.group_cuts)) else each for each in facts.snapshots
-    ]
+    def is_partial(snapshot: SnapshotRecord) -> bool:
+        return any(lacks_snapshot(volume, version) for volume, version in snapshot.group_cuts)
+
+    facts.snapshots = [replace(each, hidden=True) if is_partial(each) else each for each in facts.snapshots]
 
 
 def with_latest_cut(entry: EntryRecord, traces: VolumeTraces, next_version: Callable[[int], int]) -> EntryRecord:
-    """Return a restored volume, marked to resend its list of snapshots (cut) if a copyset may have a different list.
+    """Return a restored volume, marked to send its cut again if a copyset may have a different one.
 
-    There are two such cases. A snapshot was interrupted after its cut had reached a copyset, but before the facts
-    recorded it. Or a segment was found whose allocation had failed before its copysets received the list.
+    A *cut* is the message that tells the copysets a volume's list of snapshots, and the snapshot number `sn` that its
+    writes must carry. A copyset keeps the cut with the highest version. Raising `cut_version` makes the MDS send it.
+
     `next_version` returns a number that is greater than its argument.
     """
     sn = max(entry.sn, traces.sn)
-    # The first test finds the interrupted snapshot. The second applies to a volume that has cuts at all (`sn` is not 0)
-    # and has segments that the metadata lacked, any of which may be from a failed allocation.
-    if traces.cut_version <= entry.cut_version and not (sn and traces.found):
+    # The cut of a new snapshot has reached a copyset, but the facts do not have that snapshot.
+    has_interrupted_snapshot = traces.cut_version > entry.cut_version
+    # The allocation of a segment that the backup lacks may have failed before its copysets received the cut. A volume
+    # whose `sn` is 0 has never had one.
+    may_have_missed_cut = sn > 0 and bool(traces.found)
+    if not (has_interrupted_snapshot or may_have_missed_cut):
         return entry
-    # Raising `cut_version` has the cut sent again. The new version must exceed all that were issued, and a snapshot
-    # issues two: say, 7 for the cut that includes it, and 8 for the cut that cancels it if it fails. The copysets may
-    # have seen only 7, so the new version must be at least 9.
-    return replace(entry, sn=sn, cut_version=next_version(max(entry.cut_version, traces.cut_version) + 1))
+    # Taking a snapshot issues two versions: say, 7 for the cut that includes it, and 8 for the cut that cancels it if
+    # it fails. The copysets may have seen only the first.
+    highest_issued = max(entry.cut_version, traces.cut_version) + 1
+    return replace(entry, sn=sn, cut_version=next_version(highest_issued))
 
 
 def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
@@ -142,8 +145,8 @@ def with_new_epoch(entry: EntryRecord, epoch: int) -> EntryRecord:
     The *epoch* is the number by which copysets fence writers: they reject those with a lower one. `generation` orders
     the writers within an epoch, and so starts again. `fenced_epoch` is the epoch that all copysets are known to have.
     """
-    # A node opens the volume with the epoch that it got with its attachment, and knows nothing of the restore. So keep
-    # that one in `attach_epoch`, where 0 means the current epoch. A shared volume has it in each of its attachments
-    # instead. `fenced_epoch` is set in advance: the caller fences the copysets before it stores the record.
-    attach_epoch = 0 if entry.shared else entry.attach_epoch or entry.epoch
+    # A node knows nothing of the restore, and opens the volume with the epoch at which its attachment began. That epoch
+    # must therefore be saved, unless it is already. A shared volume has it in each of its attachments instead.
+    attach_epoch = 0 if entry.shared else (entry.attach_epoch or entry.epoch)
+    # `fenced_epoch` is set in advance, because the caller fences the copysets before it stores the record.
     return replace(entry, attach_epoch=attach_epoch, epoch=epoch, fenced_epoch=epoch, generation=0)

@@ -1,31 +1,19 @@
-"""Take, find and delete snapshots.
+"""Create, find and delete snapshots. `taking` has the protocol that takes them in the copysets.
 
-Every write carries its volume's snapshot number, `sn`, and snapshot s consists of the writes with numbers up to s.
-Taking it therefore means raising the volume's number to s + 1, and telling the copysets to keep s.
+A snapshot is identified by its volume and its number, `sn`. A *hidden* snapshot is one that users do not see, because
+it was deleted or was taken only to make a clone. It is kept while other volumes share its data.
 
-The copysets are told with a *cut*, the versioned list of a volume's snapshots (`volumes.cuts`). It goes to all that
-hold a segment of the volume or of one of its snapshots (`copysets_with_layers`). A cut is *pending* while
-`sent_cut_version` is behind `cut_version`. The *cleaner* (`snapshots.cleaner`) sends pending cuts in the background.
+A *cut* is the message that tells the copysets a volume's list of snapshots. They drop the data of any that is missing
+from it. Raising the volume's `cut_version` makes a background task, the *cleaner*, send it.
 
-The *facts* are the copy of a volume's records in the copysets (`volumes.facts`). A *restore of the metadata* loads a
-backup of etcd, and rebuilds all later changes from what the copysets have.
-
-A snapshot is taken under its volume's lock, in four steps:
-
-1. Commit the new snapshot number to etcd, with a pending cut of version v + 1 that lacks the snapshot.
-2. Send every copyset a cut of version v that includes the snapshot.
-3. Commit the snapshot's record, and mark the pending cut as sent. The copysets already have the right list.
-4. Record the facts, so that a restore of the metadata keeps the snapshot. This is left to the caller.
-
-The pending cut undoes step 2 if step 3 is never reached. Its version is higher, so it wins even if it arrives first.
-
-A *hidden* snapshot is one that users do not see, because it was deleted or was taken only to make a clone.
+The *facts* are the copy of a volume's records in the copysets, from which a restore of the metadata rebuilds them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -42,12 +30,13 @@ from curve_storage.errors import (
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.snapshots.flushes import Flushes
-from curve_storage.mds.snapshots.usage import SpaceMeter
+from curve_storage.mds.snapshots.limits import SnapshotLimits
+from curve_storage.mds.snapshots.taking import SnapshotTaker
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
-from curve_storage.mds.volumes import chunk_ids, paths
-from curve_storage.mds.volumes.cuts import Cut, Cuts
+from curve_storage.mds.volumes import paths
+from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
@@ -64,13 +53,6 @@ of the volume, and a *diverged* snapshot keeps the writes that a forced failover
 """
 MAX_GROUP_SIZE = 32
 """The records of a group and of its volumes must fit into one etcd transaction."""
-HOLD_SECONDS = 1.0
-"""The longest time for which a copyset delays (*holds*) its replies to writes during a group snapshot.
-
-The copyset ends the hold by itself after this time, so that an MDS that fails cannot stall the writers.
-"""
-_USABLE_PART_OF_HOLD = 0.9
-"""Leaves a margin for chunkservers whose clocks run faster than that of the MDS."""
 _DELETE_TIMEOUT_SECONDS = 1.0
 
 
@@ -85,7 +67,7 @@ class Snapshots:
         cuts: Cuts,
         facts: FactRecorder,
         flushes: Flushes,
-        meter: SpaceMeter,
+        limits: SnapshotLimits,
     ) -> None:
         self._context = context
         self._tables = context.tables
@@ -94,7 +76,8 @@ class Snapshots:
         self._cuts = cuts
         self._facts = facts
         self._flushes = flushes
-        self._meter = meter
+        self._limits = limits
+        self._taker = SnapshotTaker(context, cuts, facts)
         self._names_being_taken: set[str] = set()
 
     # ---- Lookup
@@ -174,16 +157,19 @@ class Snapshots:
         async with self._context.locks.hold(*volumes):
             if existing := self._find_existing(volumes, name, group_name, unique_name):
                 return existing
-            if not unique_name:
+            with self._claim_name(name) if unique_name else nullcontext():
                 return await self.take(drafts, timeout, holder)
-            # The locks do not exclude a request for other volumes with the same name, which has no record yet.
-            if name in self._names_being_taken:
-                raise Unavailable("another snapshot with this name is being taken", where=name, todo="Retry")
-            self._names_being_taken.add(name)
-            try:
-                return await self.take(drafts, timeout, holder)
-            finally:
-                self._names_being_taken.remove(name)
+
+    @contextmanager
+    def _claim_name(self, name: str) -> Iterator[None]:
+        """Keep requests for other volumes, which take other locks, from using a name that has no record yet."""
+        if name in self._names_being_taken:
+            raise Unavailable("another snapshot with this name is being taken", where=name, todo="Retry")
+        self._names_being_taken.add(name)
+        try:
+            yield
+        finally:
+            self._names_being_taken.remove(name)
 
     async def create_together(
         self, names: Mapping[int, str], labels: dict[str, str], *, timeout: float, for_backup: bool = False
@@ -230,7 +216,7 @@ class Snapshots:
         `flushed`. With `for_backup`, fewer limits on space apply, because a backup deletes its snapshot when it ends.
         """
         # The volume is not locked, and may change while its space is measured, so it is checked again afterwards.
-        await self._meter.check_limit(self._check_ready(volume), for_backup=for_backup)
+        await self._limits.check(self._check_ready(volume), for_backup=for_backup)
         entry = self._check_ready(volume)
         # Without a writer, and without an attachment that permits one, there is no cache to flush.
         if not self._sessions.live_writers(volume) and (entry.read_only_attach or entry.holder is None):
@@ -270,102 +256,8 @@ class Snapshots:
     async def take(
         self, drafts: Sequence[SnapshotRecord], timeout: float, holder: ReplicationHolder | None = None
     ) -> list[SnapshotRecord]:
-        """Take the snapshots that `drafts` describe on the copysets, and store them with their number, size and time.
-
-        The caller must hold the locks of their volumes.
-        """
-        context = self._context
-        entries = []
-        snapshots = []
-        cuts = []
-        # A segment that is allocated from now on has a higher serial number. A restore of the metadata uses this to
-        # tell which segments the snapshots include.
-        end_serial = await chunk_ids.reserve(context)
-        # Equal times show that snapshots were taken together.
-        now_ms = context.now_ms()
-        for draft in drafts:
-            entry = self._check_ready(draft.volume, holder)
-            # The snapshot's number is at least 1, and at least the one that writes carry now. `next_epoch` raises it
-            # and the version to the wall time in seconds, so that neither is issued again after a loss of metadata.
-            # With an `entry.sn` of 900 at the time 1000, the snapshot is number 1000, and later writes carry 1001.
-            sn = context.next_epoch(max(entry.sn, 1) - 1)
-            version = context.next_epoch(entry.cut_version)
-            # etcd gets `version + 1` for the pending cut of step 1. The cut of step 2, below, has `version`.
-            entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
-            snapshot = replace(draft, sn=sn, size=entry.size, created_ms=now_ms)
-            snapshots.append(replace(snapshot, first_serial=entry.first_serial, end_serial=end_serial))
-            cuts.append(Cut(entry.id, version, sn + 1, [*self._cuts.current(entry).live, sn]))
-        if drafts[0].group:
-            # With these, a restore of the metadata can tell whether every volume of the group has recorded its
-            # snapshot.
-            group_cuts = tuple((each.id, each.cut_version) for each in entries)
-            snapshots = [replace(each, group_cuts=group_cuts) for each in snapshots]
-        names = join_truncated([self._tables.snapshot_name(each) for each in snapshots])
-        limit = min(timeout, context.config.fence_timeout)
-        with self._reporting_failure(names):
-            await gather_all([self._send_pending_cut(entry.id, limit) for entry in entries])
-        # The three statements that follow are steps 1 to 3 in the module's docstring.
-        await context.state.commit(*entries)
-        with self._reporting_failure(names):
-            if len(cuts) > 1:
-                await self._cut_with_hold(cuts)
-            else:
-                await self._cuts.send(cuts[0], self._tables.copysets_with_layers(cuts[0].volume), limit)
-        await context.state.commit(*snapshots, *(replace(each, sent_cut_version=each.cut_version) for each in entries))
-        context.on_event("snapshot_created", {"snapshots": names})
-        return snapshots
-
-    @contextmanager
-    def _reporting_failure(self, names: str) -> Iterator[None]:
-        try:
-            yield
-        except CurveError as error:
-            self._context.on_event("snapshot_failed", {"snapshots": names, "why": str(error)})
-            raise Unavailable(
-                f"cannot take the snapshot: {error}",
-                where=names,
-                todo="Retry. If `curve status` reports chunkservers as down, start them first",
-            ) from error
-
-    async def _send_pending_cut(self, volume: int, timeout: float) -> None:
-        """Send a volume's pending cut, such as that of a failed snapshot, before another snapshot is taken.
-
-        A write with a new snapshot number can reach a copyset before the cut does. The copyset then takes a provisional
-        snapshot, which can need as much space as the volume, so it refuses a further number until the cut arrives.
-        Every copyset must therefore have received the present number before the next is issued.
-        """
-        entry = self._tables.entries[volume]
-        if entry.sent_cut_version != entry.cut_version:
-            # The facts go first. Otherwise a restore of the metadata could bring back a snapshot that this cut has
-            # already removed from the copysets. The cut of step 2 removes nothing, so it may precede its facts: a
-            # restore that lacks the new snapshot sends a later cut without it.
-            await self._facts.record(volume, timeout)
-            await self._cuts.send(self._cuts.current(entry), self._tables.copysets_with_layers(volume), timeout)
-
-    async def _cut_with_hold(self, cuts: Sequence[Cut]) -> None:
-        """Cut several volumes so that no write is acknowledged after one cut and before another.
-
-        After its cut, each copyset holds its replies to the volume's writes. An application thus cannot make a write
-        that depends on one which the snapshots lack. This is certain only if the last cut is committed before the first
-        hold can have expired, so a slower attempt fails.
-        """
-        clock = self._context.clock
-        limit = HOLD_SECONDS * _USABLE_PART_OF_HOLD
-        targets = [(cut, self._tables.copysets_with_layers(cut.volume)) for cut in cuts]
-        # This releases nothing yet. It proves that every copyset can commit, so that no writer is held in vain.
-        await gather_all([self._cuts.release(cut, copysets, HOLD_SECONDS) for cut, copysets in targets])
-        began = clock.monotonic()
-        began_wall = clock.wall()
-        try:
-            hold_ms = int(HOLD_SECONDS * 1000)
-            await gather_all([self._cuts.send(cut, copysets, limit, hold_ms) for cut, copysets in targets])
-            # The monotonic clock stops while the machine is suspended.
-            if max(clock.monotonic() - began, clock.wall() - began_wall) > limit:
-                raise Unavailable(f"the copysets did not all answer within {limit:g} s")
-        finally:
-            # A hold that is not released ends by itself.
-            with suppress(CurveError):
-                await gather_all([self._cuts.release(cut, copysets, HOLD_SECONDS) for cut, copysets in targets])
+        """Take the snapshots that `drafts` describe, and return their records. The caller holds the volumes' locks."""
+        return await self._taker.take(drafts, timeout, partial(self._check_ready, holder=holder))
 
     # ---- Deletion
 
@@ -402,7 +294,7 @@ class Snapshots:
         - Otherwise its record stays but is no longer `readable`. This drops it from the cut, and the copysets then keep
           only the data that its clones need.
 
-        A change leaves the cut pending. The caller must hold the volume's lock.
+        After a change, the cut must be sent again. The caller must hold the volume's lock.
         """
         context = self._context
         tables = self._tables
@@ -418,5 +310,5 @@ class Snapshots:
                     unreadable.append(replace(snapshot, readable=False))
         if unused or unreadable:
             entry = tables.entries[volume]
-            entry = replace(entry, cut_version=context.next_epoch(entry.cut_version))
+            entry = replace(entry, cut_version=context.next_version(entry.cut_version))
             await context.state.commit(entry, *unreadable, delete=unused)

@@ -1,16 +1,10 @@
-"""Measure the space of volumes and their snapshots for the ledger, and enforce the limit on it.
+"""Measure how much space each volume and its snapshots take, by asking the copysets.
 
-The module has three jobs:
+The results go to the *ledger*, which charges the space of each pool to its volumes. A deleted volume is charged an
+*estimate* until it has been measured again.
 
-- It measures. The *ledger* (`view.ledger`) *charges* each volume its full size plus its *held* bytes, which it stores
-  only for its snapshots. A deleted volume is charged an *estimate* until it has been measured again.
-- It enforces each volume's *limit* on held bytes, a percentage of its size, by refusing further snapshots and clones.
-- It protects the other volumes. Overwriting a volume after a snapshot adds held bytes even beyond the limit, and can
-  take space that was promised to others. Such a volume is *blocked*: on nearly full disks, its writes wait for space.
-  The *reserve* (`view.space_reserve`) is the list of the blocked volumes and of those disks.
-
-A *tenant* is the namespace of a volume's PVC, or else its owner. To *flatten* a clone is to copy into it the data that
-it shares with its *sources*. A *hidden* snapshot, such as one that was deleted, exists only for its clones.
+Each run also updates the *reserve*: the list of the volumes that store so much for their snapshots that they are
+*blocked* from taking more space on nearly full disks.
 """
 
 from __future__ import annotations
@@ -20,23 +14,20 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 
 import msgspec
-from msgspec.structs import replace
 
 from curve_storage.aio.pacing import batches
 from curve_storage.aio.tasks import gather_all
-from curve_storage.errors import CurveError, SnapshotSpaceFull
+from curve_storage.errors import CurveError
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.pool_space import PoolSpace
+from curve_storage.mds.snapshots import forged_snapshots
+from curve_storage.mds.snapshots.reserve import compute_reserve
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view import trash
-from curve_storage.mds.view.ledger import Need, tenant_of
 from curve_storage.mds.view.open_pools import OpenPools
-from curve_storage.mds.view.space_reserve import RESERVED_ABOVE, WARNING_MARGIN, SpaceReserve, choose_volumes
-from curve_storage.model import snapshot_space
-from curve_storage.telemetry.claims import CLAIM_LABEL
-from curve_storage.units import CHUNK_SIZE, TiB, format_size
+from curve_storage.mds.view.space_reserve import WARNING_MARGIN, SpaceReserve
+from curve_storage.units import CHUNK_SIZE, TiB
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import LayerStatus, VolumeRequest, VolumeUsage
 
@@ -110,39 +101,9 @@ class SpaceMeter:
             if is_complete or now - context.monitor.started >= _MEASURE_EVERY_SECONDS:
                 self._last_measurement = now
         fractions = {disk: used / size for disk, (size, used) in disks.items() if size}
-        self.reserve = self._compute_reserve(fractions)
+        self.reserve = compute_reserve(context, self._pools, self._space, fractions)
         soon = {disk: fraction + WARNING_MARGIN for disk, fraction in fractions.items()}
-        self.volumes_at_risk = self._compute_reserve(soon).volumes
-
-    def _compute_reserve(self, used_fractions: dict[int, float]) -> SpaceReserve:
-        """Return the volumes to block and the disks on which to block them, given how full each disk is."""
-        context = self._context
-        ledger = self._space.ledger
-        volumes: list[int] = []
-        reserved: set[int] = set()
-        for pool in self._pools.block_pools():
-            disks = {disk for disk in context.members_of_pool(pool) if used_fractions.get(disk, 0) > RESERVED_ABOVE}
-            if not disks:
-                continue
-            capacity = self._space.installed_capacity(pool.name)
-            charged = ledger.totals(pool.name).charged
-            # Nothing is blocked unless the pool is overcommitted (charged above its capacity) and some volume stores
-            # more than its size.
-            if not 0 < capacity < charged or not (excess := ledger.excess_over_size(pool.name)):
-                continue
-            # Trash that may be purged early is as good as free space. To learn its total, ask how much purging could
-            # free of all that is charged. Nothing is purged by this call.
-            _, purgeable = trash.choose_to_purge(ledger, pool.name, capacity, charged)
-            # `limit` is here the used fraction above which a disk is short of space. If purgeable trash is 2% of the
-            # pool, a disk may be 2% fuller than `RESERVED_ABOVE`, but no fuller than where the purging begins.
-            limit = min(RESERVED_ABOVE + purgeable / capacity, 1 - trash.MIN_FREE_FRACTION)
-            short = {disk for disk in disks if used_fractions[disk] > limit}
-            # Block the volumes with the largest excess, until that adds up to the overcommitment which purging would
-            # leave.
-            if short and (chosen := choose_volumes(excess, charged - purgeable - capacity)):
-                volumes += chosen
-                reserved |= short
-        return SpaceReserve(tuple(volumes), tuple(sorted(reserved)))
+        self.volumes_at_risk = compute_reserve(context, self._pools, self._space, soon).volumes
 
     def _interval(self) -> float:
         """Return the seconds between two measurements of all volumes."""
@@ -199,8 +160,9 @@ class SpaceMeter:
                 if entry is not None and not (silent and silent.intersection(tables.segments_of(volume).copysets())):
                     ledger.record(entry, totals[volume])
             ledger.refresh()
+        # A snapshot number that the MDS has not announced may have been made up by a writer.
         for volume in [volume for volume, usage in totals.items() if usage.unannounced_sn]:
-            await self._remove_forged_snapshot(volume, totals[volume])
+            await forged_snapshots.remove(self._context, volume, totals[volume])
         return not silent
 
     async def _ask(self, key: CopysetKey) -> bytes | None:
@@ -214,35 +176,6 @@ class SpaceMeter:
                 return await self._caller.request(key, MessageType.USAGE, meta, _TIMEOUT_SECONDS, work=work)
         return None
 
-    async def _remove_forged_snapshot(self, volume: int, usage: VolumeUsage) -> None:
-        """Remove a snapshot that a writer has caused by making up a snapshot number.
-
-        The MDS announces a snapshot to the copysets in a *cut*: the volume's new snapshot number and its list of
-        snapshots. Writes carry that number too, and can arrive before the cut. A writer can abuse this:
-
-        1. It writes with a number that the MDS never issued.
-        2. The copyset takes a provisional snapshot, and accepts no further number until a cut confirms this one.
-        3. No such cut comes. The copyset reports the number as `unannounced_sn`.
-
-        The remedy is to make that number the volume's `sn`, and to raise `cut_version`. The snapshot cleaner then sends
-        a cut with that number. Its list lacks the provisional snapshot, so the copyset drops it.
-        """
-        context = self._context
-        async with context.locks.hold(volume):
-            entry = self._tables.entries.get(volume)
-            # A number up to `entry.sn` is genuine, and its cut is merely late. An unfinished clone or rollback, or a
-            # restore of the metadata, postpones the step to a later measurement.
-            if entry is None or usage.unannounced_sn <= entry.sn or entry.pending_clone or self._tables.restore:
-                return
-            # After the cut, the writer can forge another snapshot. The cut is therefore withheld while the volume holds
-            # more than genuine snapshots could. For a volume of 10 GiB with a limit of 5 GiB, that is 25 GiB: a backup
-            # may exceed the limit by one size and take a snapshot at 15 GiB, and overwriting then adds 10 GiB.
-            if usage.held > snapshot_space.limit_of(entry.size, entry.labels) + 2 * entry.size:
-                return
-            version = context.next_epoch(entry.cut_version)
-            await context.state.commit(replace(entry, sn=usage.unannounced_sn, cut_version=version))
-        context.on_event("snapshot_number_forged", {"volume": volume, "sn": usage.unannounced_sn})
-
     async def measure_layers(self, volume: int) -> dict[int, int]:
         """Return the bytes in a volume's layers, the files with the blocks written after a snapshot or to a clone.
 
@@ -255,80 +188,3 @@ class SpaceMeter:
             for reply in await query_layers(self._tables, self._caller, volume, kind, _TIMEOUT_SECONDS):
                 total.update(reply.layer_bytes)
         return total
-
-    async def check_limit(self, entry: EntryRecord, *, for_backup: bool = False) -> None:
-        """Raise SnapshotSpaceFull if a volume's snapshots hold too much for another one to be taken.
-
-        This also frees space. Once the volume holds half of its limit, its tenant's clones in the trash are purged if
-        they keep its deleted snapshots. If it is at the limit because of its deleted sources, it is flattened, so that
-        a later request succeeds.
-        """
-        # A volume whose snapshot number is 0 has never had a snapshot and is no clone, so it holds nothing.
-        if entry.sn:
-            await self.measure(entry.id)
-        ledger = self._space.ledger
-        own = (ledger.usage(entry.id) or VolumeUsage()).held
-        limit = snapshot_space.limit_of(entry.size, entry.labels)
-        # A clone also answers for the deleted sources that are kept only for clones. Otherwise, cloning a volume and
-        # deleting the original again and again could keep any amount of data.
-        held = own + ledger.held_by_deleted_sources(entry.id)
-        # Purged space returns only in the background, so this begins before the limit is reached.
-        if 2 * held >= limit:
-            self._purge_trashed_clones(entry)
-        if own < limit <= held:
-            await self._start_flattening(entry.id)
-        claim = entry.labels.get(CLAIM_LABEL)
-        name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
-        snapshot_space.check_limit(name, held, entry.size, entry.labels, for_backup=for_backup)
-        # A backup deletes its snapshot when it ends, so the two checks below do not apply to it.
-        if not for_backup:
-            self._check_deleted_volumes(entry, name)
-            self._check_pool(entry, name, own)
-
-    def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
-        """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
-        tenant = tenant_of(entry.owner, entry.labels)
-        totals = self._space.ledger.totals(entry.pool, tenant)
-        # `kept` is what the tenant's deleted volumes store for snapshots and clones in use. `limit` is the sum of the
-        # limits of its existing volumes.
-        if totals.kept > totals.limit:
-            raise SnapshotSpaceFull(
-                f"cannot take a snapshot or clone of {name}: the snapshots of the deleted volumes of its "
-                f"{tenant.split()[0]} hold {format_size(totals.kept)}, and {snapshot_space.PARAMETER} allows "
-                f"{format_size(totals.limit)} for the existing ones",
-                where=name,
-                todo="Delete snapshots of the deleted PVCs or volumes. `curve snapshot list --all` lists them",
-            )
-
-    def _check_pool(self, entry: EntryRecord, name: str, held: int) -> None:
-        """Stop the growth of a volume's snapshots before they take space that other volumes have been promised."""
-        if held and held > (left := self._space.unprovisioned_bytes(entry.pool)):
-            raise SnapshotSpaceFull(
-                f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, which is more "
-                f"than the {format_size(left)} that pool {entry.pool} has left for all volumes",
-                where=name,
-                todo="Delete some of its snapshots and their clones, add chunkservers, or raise over_provisioning",
-            )
-
-    async def _start_flattening(self, volume: int) -> None:
-        async with self._context.locks.hold(volume):
-            entry = self._tables.entries.get(volume)
-            if entry is not None and entry.sources and not entry.flattening:
-                await self._context.state.commit(replace(entry, flattening=True))
-
-    def _purge_trashed_clones(self, entry: EntryRecord) -> None:
-        """Purge the clones in the trash that alone keep a volume's deleted snapshots, if they are its tenant's."""
-        ledger = self._space.ledger
-        tenant = tenant_of(entry.owner, entry.labels)
-        chosen: set[int] = set()
-        for snapshot in self._tables.snapshots_of(entry.id):
-            clones = self._tables.dependants_of(snapshot) if snapshot.hidden else []
-            accounts = (ledger.account(clone.id) for clone in clones)
-            # The snapshot goes only if all its clones go. A clone is IN_USE if it is not deleted, or if a snapshot or
-            # clone in use needs its data.
-            if all(account is not None and account.need is not Need.IN_USE for account in accounts):
-                # Purging a clone frees its data only if its own deleted clones are purged with it.
-                together = {each for clone in clones for each in ledger.purged_with(clone.id)}
-                if ledger.tenants_of(together) == {tenant}:
-                    chosen |= together
-        self._space.purge_early(sorted(chosen))

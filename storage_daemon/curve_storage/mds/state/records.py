@@ -47,15 +47,16 @@ _ENVELOPE = struct.Struct("<BBI")
 _MAGIC = 0xC5
 _VERSION = 1
 
-# The values of `EntryRecord.status`. DELETING means that the volume has been purged and awaits its removal, and CLONING
-# that it has a pending clone or rollback.
+# The values of `EntryRecord.status`.
 CREATED = 0
 DELETING = 1
+"""The volume has been purged, and awaits its removal."""
 CLONING = 2
-BLOCK = 0
-"""The `PoolKind` of block pools."""
-META = 1
+"""The volume has a pending clone or rollback."""
 
+# The kinds of pool: of chunkservers and of metaservers. They match `PoolKind` in mds.proto.
+BLOCK = 0
+META = 1
 
 Place = tuple[int, str]
 """The (pool kind, pool name) of a daemon. Replicas move only between daemons that have both in common."""
@@ -75,6 +76,9 @@ class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
         raise NotImplementedError
 
 
+# ---- Volumes and snapshots
+
+
 class Origin(msgspec.Struct, frozen=True):
     """The source of a clone: a volume ID and a snapshot number, which is 0 if the volume itself was cloned."""
 
@@ -88,9 +92,9 @@ class PendingClone(msgspec.Struct, frozen=True):
 
     Attributes:
         serial: The serial number in the chunk IDs of all segments that it creates.
-        generation: A rank for its chunks, unrelated to `EntryRecord.generation`. It is 0 unless a restore of the
-            metadata has interrupted the operation. A restore may give up copysets that do not answer, so the second
-            attempt may put a chunk into another copyset than the first did. The copy with the higher rank is valid.
+        generation: Decides which copy of a chunk is valid if two copysets have one: that with the higher value. It is 0
+            unless a restore of the metadata has interrupted the operation, because only a restore that skips a copyset
+            can put a chunk into a second one. It is unrelated to `EntryRecord.generation`.
     """
 
     volume: int
@@ -138,31 +142,40 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Times are in milliseconds since 1970, and sizes are in bytes.
 
-    Attributes:
-        epoch: The fencing epoch. It increases when the volume passes to another node or machine.
-        fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
-        generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
+    Its name and state (see `volumes.namespace`):
+        status: CREATED, DELETING or CLONING.
+        previous_path: The path before the last rename, which is used to recognize a retry of that rename.
+        original_path: Its path before it was deleted. It is empty outside the trash.
+        properties: Settings on which its data depends, such as the sector size. Every snapshot and copy has the same.
+
+    Who may write to it (see `volumes.attachment`):
         holder: The only node or component that may write. For a shared volume, this is its current owner, if any.
         attached_by: The program that has attached the volume and will release it, if it has named itself.
         shared: The attachments of a shared volume, by node name. It is empty for all other volumes.
+        epoch: Increases when the volume passes to another node or machine. Copysets reject clients with older ones.
+        fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
+        generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
-        previous_path: The path before the last rename, which is used to recognize a retry of that rename.
+
+    Its snapshots (see `snapshots.taking`):
         sn: The snapshot number that writes must carry. It is 0 unless the volume is a clone or has had a snapshot.
-        cut_version: Increases when `sn` or the list of snapshots changes; see `volumes.cuts`.
+        cut_version: The version of its cut, which increases when `sn` or the list of snapshots changes.
         sent_cut_version: The version whose contents all copysets of the volume are known to have.
+        retired: The volume was purged, and the copysets have discarded the data that none of its snapshots includes.
+
+    Where its data comes from (see `snapshots.pending_clones`):
         sources: The (volume ID, number) of each snapshot whose data the volume shares.
+        flattening: The data that it shares with `sources` is being copied into it.
+        origin: What it was cloned from. Unlike `sources`, this remains after flattening.
         pending_clone: The clone or rollback that must be completed before the volume can be used.
         first_serial: The serial number of its last completed clone or rollback. None of its segments has a lower one.
-        retired: The volume was purged, and the copysets have discarded the data that none of its snapshots includes.
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
-        pending_restore: The instant restore that is filling the volume; see `volumes.instant_restores`.
+        pending_restore: The instant restore that is filling the volume from a backup.
+
+    Its encryption (see `key_records`):
         data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
-        key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
-        properties: Settings on which its data depends, such as the sector size. Every snapshot and copy has the same.
-        origin: What it was cloned from. Unlike `sources`, this remains after flattening.
-        flattening: The data that it shares with `sources` is being copied into it.
-        original_path: Its path before it was deleted. It is empty outside the trash.
+        key_version: Increases whenever `data_key` is wrapped again.
     """
 
     id: int
@@ -288,18 +301,20 @@ class HeldSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
 class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     """A snapshot of a volume. It is stored only after every copyset has taken it.
 
+    A snapshot that is deleted while clones share its data goes through these states:
+
+        hidden  readable  Users see it  The copysets keep
+        no      yes       yes           all of its data
+        yes     yes       no            all of its data, because a clone of it is still being created
+        yes     no        no            only the data that its clones read
+
     Attributes:
         group: The name of the group of snapshots of several volumes with which it was taken, or "".
         flushed: No write from before the snapshot can have remained in a node's cache.
-        hidden: Users do not see it. It exists only for the volumes that share its data.
-        readable: The copysets keep all of its data. This is always so if it is not hidden. A hidden snapshot stays
-            readable until all clones of it are complete. After that, the copysets keep only what those need.
-        first_serial: The volume's `first_serial` when the snapshot was taken. From this and `end_serial`, a restore of
-            the metadata tells which of the segments in the copysets belong to the snapshot.
-        end_serial: A serial number above those of its segments, and below those of all later ones.
-        group_cuts: (volume ID, `cut_version`) for each volume of its group, as of this snapshot. A volume whose
-            `sent_cut_version` is lower has not recorded its snapshot. If a restore of the metadata finds such a volume,
-            the group is incomplete, and its snapshots are hidden.
+        first_serial, end_serial: Its segments have the serial numbers from the first up to the second. A restore of the
+            metadata tells from these which of the segments in the copysets belong to the snapshot.
+        group_cuts: For each volume of its group, the (volume ID, `sent_cut_version`) that was stored with that volume's
+            snapshot. If a restore finds a lower version, that snapshot is missing, and it hides the others.
     """
 
     volume: int
@@ -385,22 +400,25 @@ class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
         return f"{PREFIX}session/{self.volume:016x}/{self.id}"
 
 
+# ---- Disks, pools and copysets
+
+
 class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     """A registered chunkserver or metaserver, which corresponds to one disk.
 
     Attributes:
         secret: The secret in the disk's identity file.
-        admin: The `AdminState` of mds.proto.
+        admin: Whether it is in use, being drained or retired, as an `AdminState` of mds.proto.
         confirmed: The daemon has presented the secret once, so registrations without it are rejected.
         disk_failures: The times of recent disk failures, in milliseconds since 1970.
         disk_failure: The error message of the latest failure.
         forgiven_ms: Failures up to this time are ignored, because an administrator has reactivated the disk.
         level: The highest feature level that the daemon supports.
         pool: The name of its pool, which need not exist yet. It never changes.
-        kind: The `PoolKind` of that pool.
+        kind: The kind of that pool, BLOCK or META.
         kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
             itself is recognized; see `topology.disk_rollback`.
-        may_return: It was retired only because its pool was abandoned, and is used again if it returns.
+        may_return: It was retired only because it seemed to be lost with its local pool, and is used again if it works.
     """
 
     id: int
@@ -447,7 +465,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Attributes:
         complete: All of its copysets are stored. Otherwise a repeated creation request resumes the work.
-        kind: The `PoolKind` of mds.proto.
+        kind: BLOCK or META.
         scatter_width: The lowest scatter width among its chunkservers when it was created. A chunkserver's scatter
             width is the number of others with which it shares a copyset.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
@@ -506,6 +524,9 @@ class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
         return f"{PREFIX}copyset/{self.pool:08x}/{self.id:08x}"
 
 
+# ---- File systems
+
+
 class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     """A file system.
 
@@ -516,7 +537,7 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         pending_partitions: How many of the last `partitions` are only reserved, and perhaps not formatted yet.
         status: The `FilesystemStatus` of filesystems.proto.
         nodes: The nodes whose certificates may mount it.
-        store_table: A copy of its encoded `StoreTable`.
+        store_table: A copy of the encoded list of all its object stores (`StoreTable`).
         added_store_options: The options of the stores other than the first, by location.
         data_key: The key with which clients encrypt the contents of files, if they do.
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
@@ -563,6 +584,9 @@ class MountRecord(EtcdRecord, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         return f"{PREFIX}mount/{self.id:016x}"
+
+
+# ---- The cluster
 
 
 class CounterRecord(EtcdRecord, frozen=True, kw_only=True):
@@ -645,7 +669,8 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
 
     Attributes:
         id: The ID of the affected volume, pool, chunkserver or file system.
-        partitions, store_table, key_record: What the metaservers know of a file system that has no record.
+        partitions, store_table, key_record: The partitions, the object stores and the wrapped data key that the
+            metaservers have for a file system without a record.
         segments: The first chunk of each of the volume's segments that may have chunks in a skipped copyset.
         lacks_key: The file system is encrypted, but partition 0, which has its key record, was skipped.
     """
@@ -663,6 +688,8 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     def key(self) -> str:
         return f"{PREFIX}finding/{self.kind}/{self.id:016x}"
 
+
+# ---- Encoding
 
 TABLES: dict[str, type[EtcdRecord]] = {
     "entry": EntryRecord,

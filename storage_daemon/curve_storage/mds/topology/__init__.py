@@ -3,11 +3,13 @@
 The hierarchy is pool → zone → server → chunkserver (one per disk). A pool's data is in its copysets, which are Raft
 groups of its chunkservers. Metaservers are managed in the same way, in pools of their own kind.
 
-`registry` registers chunkservers and creates pools, using `placement`. `pool_growth` adds copysets to them, and
-`pool_deletion` removes them. `pool_abandonment` deletes a local pool that has lost a disk, with its volumes.
-`heartbeat` records reports and replies with instructions, such as to create a replica.
+`registry` registers chunkservers, and `admin_state` drains and retires them. `pool_creation` creates pools, using
+`placement`. `pool_growth` adds copysets to them, and `pool_deletion` removes them. `pool_abandonment` deletes a local
+pool that has lost a disk, with its volumes.
+
+`heartbeat` records reports and replies with `orders`, such as to create a replica.
 The membership of a copyset is decided by its Raft group, and the record in etcd follows what the group's leader
-reports.
+reports (`memberships`).
 
 The other modules are safety checks: `metadata_version` detects outdated metadata, `disk_rollback` detects outdated
 disks, `pending_moves` prevents premature retirement, and `isolated_leaders` replaces unreachable leaders.

@@ -327,7 +327,7 @@ class MetadataVersionGuard:
             return
         if mark.cluster != mine.cluster_id:
             self._foreign_clusters[mark.cluster] = self._context.clock.monotonic()
-        elif self.is_superseded_by_restore(mark):
+        elif self.predates_restore(mark):
             self._saw_unknown_disks = True
             self.latest = max(self.latest, mark.stamp)
         # A disk with a version up to `settled` is from a history that has been given up, and proves nothing new.
@@ -339,7 +339,7 @@ class MetadataVersionGuard:
             )
             self._context.state.check()
 
-    def is_superseded_by_restore(self, mark: MetadataMark) -> bool:
+    def predates_restore(self, mark: MetadataMark) -> bool:
         """Return whether the metadata version on a chunkserver's disk predates a running or finished restore."""
         tables = self._context.tables
         if tables.cluster is None or mark.cluster != tables.cluster.cluster_id:
@@ -376,7 +376,7 @@ class MetadataVersionGuard:
         """Return the error for requests that must wait until the restore has finished."""
         return Unavailable(f"the metadata is being restored: {self._get_restore_status()}", todo="Retry the request")
 
-    def note_new_disk(self, chunkserver: int) -> None:
+    def exclude_from_confirmation(self, chunkserver: int) -> None:
         """Note that a chunkserver has a new disk, so that it does not count when the metadata version is confirmed."""
         self._new.add(chunkserver)
 

@@ -1,19 +1,15 @@
-"""Add copysets to pools as chunkservers or metaservers are added.
+"""Add copysets to pools as disks (chunkservers or metaservers) are added.
+
+A pool `grows` unless it was created with a fixed number of copysets. With 100 copysets per disk and three replicas, it
+has 100 copysets on three disks, and gets 100 more when three disks are added.
 
 The new copysets are spread over all disks, not only the new ones. Otherwise the new disks would share copysets only
-with each other. The old disks would also lose their copysets: those contain all the data, so balancing the data moves
-them to the new disks.
+with each other.
 
-Each transaction stores some copysets together with the pool's new count. A pool is complete after any of them, and what
-is missing follows from the records alone, so another MDS simply continues.
+Each transaction stores some copysets together with the pool's new count. What is still missing follows from the records
+alone, so another MDS simply continues.
 
-A *disk* is one chunkserver or metaserver. The code also calls it a `node`, and a "server" in `per_server` and
-`servers`. Only the attribute `node.server` means the machine.
-
-A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold. A *place*
-identifies a pool by its kind and name. A pool *grows* unless it was created with a fixed number of copysets, and is
-*open* if new data may be placed in it. A disk is *warmed up* once it has listed its replicas and has been online for a
-while.
+A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold.
 """
 
 from __future__ import annotations
@@ -51,18 +47,21 @@ _RANDOM_IDS = (1 << 20, 1 << 31)
 """The range in which new copyset IDs start after a loss of metadata; see `_first_id`."""
 
 
-def copysets_per_server(config: MdsConfig, place: Place) -> int:
-    """Return the average number of copysets that a pool should have on each of its disks."""
+def copysets_per_disk(config: MdsConfig, place: Place) -> int:
+    """Return the average number of copysets that a pool should have on each of its disks.
+
+    `place` is the pool's (kind, name).
+    """
     kind, name = place
     if is_local_pool(name):
         return COPYSETS_PER_LOCAL_DISK
     return config.copysets_per_chunkserver if kind == BLOCK else COPYSETS_PER_METASERVER
 
 
-def as_candidates(nodes: Sequence[ChunkServerView], replicas: int, zones: int) -> list[placement.PlacementCandidate]:
+def as_candidates(disks: Sequence[ChunkServerView], replicas: int, zones: int) -> list[placement.PlacementCandidate]:
     """Convert chunkservers to candidates for new copysets, each weighted by the part of the pool it should hold."""
-    shares = shares_of(nodes, replicas, zones)
-    return [placement.PlacementCandidate(node.id, node.zone, node.server, shares[node.id]) for node in nodes]
+    shares = shares_of(disks, replicas, zones)
+    return [placement.PlacementCandidate(disk.id, disk.zone, disk.server, shares[disk.id]) for disk in disks]
 
 
 class PoolGrowth:
@@ -92,49 +91,37 @@ class PoolGrowth:
         for each in tables.chunkservers.values():
             if each.admin == READWRITE:
                 disks.setdefault(each.place, []).append(each.id)
-        return sum(
-            [await self._grow(pool, disks.get(pool.place, [])) for pool in list(tables.pools.values()) if pool.grows]
-        )
+        added = 0
+        for pool in list(tables.pools.values()):
+            if pool.grows:
+                added += await self._grow(pool, disks.get(pool.place, []))
+        return added
 
-    async def _grow(self, pool: PoolRecord, ids: list[int]) -> int:
-        """Add copysets to one pool, and return their number. `ids` are its active disks."""
+    async def _grow(self, pool: PoolRecord, disk_ids: list[int]) -> int:
+        """Add copysets to one pool, and return their number. `disk_ids` are its active disks."""
         context = self._context
-        tables = context.tables
         now = context.clock.monotonic()
-        per_server = copysets_per_server(context.config, pool.place)
-
-        def missing(servers: int) -> int:
-            """Return how many more copysets the pool should have with this number of disks."""
-            wanted = placement.copyset_count(servers, pool.replicas, per_server, pool.requested_scatter)
-            return min(wanted, MAX_COPYSETS) - pool.copysets
-
-        if not self._pools.is_open(pool) or missing(len(ids)) <= 0:
+        if not self._pools.is_open(pool) or self._count_missing(pool, len(disk_ids)) <= 0:
             return 0
-        nodes = [build_chunkserver_view(tables, context.monitor, each, now) for each in ids]
-        # The `serving` disks determine how many copysets the pool should have. Only the `usable` ones among them, which
-        # are neither full nor overloaded, get the new replicas.
-        serving = [node for node in nodes if node.online and node.warmed_up and not node.draining]
-        load = Counter(tables.members_in.get(pool.id))
-        max_load = _MAX_LOAD_FACTOR * per_server
-        usable = [node for node in serving if node.writable and load[node.id] < max_load]
-        if len(usable) < pool.replicas or len({node.zone for node in usable}) < pool.zones:
+        active = [build_chunkserver_view(context.tables, context.monitor, each, now) for each in disk_ids]
+        load = Counter(context.tables.members_in.get(pool.id))
+        max_load = _MAX_LOAD_FACTOR * copysets_per_disk(context.config, pool.place)
+        # The serving disks determine how many copysets the pool should have. A disk is `warmed_up` once it has listed
+        # its replicas and has been online for a while.
+        serving = [disk for disk in active if disk.online and disk.warmed_up and not disk.draining]
+        # Only those that are neither full nor overloaded get the new replicas.
+        usable = [disk for disk in serving if disk.writable and load[disk.id] < max_load]
+        if not _can_spread_replicas(pool, usable, active):
             return 0
         # If a local disk fails to mount, its empty mount point registers as a new disk. Data that is placed there
         # disappears when the real disk is mounted again, so growth waits until that is ruled out.
-        if any(may_be_mount_point(tables, context.monitor, node.id, now) for node in serving):
+        if any(may_be_mount_point(context.tables, context.monitor, disk.id, now) for disk in serving):
             return 0
-        # Replicas would share one machine permanently if they were placed there while another is restarting.
-        machines = {node.server for node in nodes if not node.offline and not node.draining}
-        if len({node.server for node in usable}) < min(pool.replicas, len(machines)):
-            return 0
-        candidates = as_candidates(usable, pool.replicas, pool.zones)
-        # If one zone has few disks, each of them is in a large part of the copysets. Of n copysets, the disk with the
-        # largest share is in n * replicas * max(shares) / sum(shares). `limit` is the n at which that is `max_load`.
-        shares = shares_of(serving, pool.replicas, pool.zones).values()
-        limit = round(max_load * sum(shares) / (pool.replicas * max(shares)))
-        count = min(missing(len(serving)), limit - pool.copysets, _MAX_ADDED)
+        allowed = _most_copysets(pool, serving, max_load) - pool.copysets
+        count = min(self._count_missing(pool, len(serving)), allowed, _MAX_ADDED)
         if count <= 0:
             return 0
+        candidates = as_candidates(usable, pool.replicas, pool.zones)
         plan = await asyncio.to_thread(
             placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=context.rng
         )
@@ -142,6 +129,12 @@ class PoolGrowth:
         if added:
             context.on_event("pool_grown", {"pool": pool.name, "added": added, "copysets": pool.copysets + added})
         return added
+
+    def _count_missing(self, pool: PoolRecord, disk_count: int) -> int:
+        """Return how many more copysets a pool should have with this number of disks."""
+        per_disk = copysets_per_disk(self._context.config, pool.place)
+        wanted = placement.copyset_count(disk_count, pool.replicas, per_disk, pool.requested_scatter)
+        return min(wanted, MAX_COPYSETS) - pool.copysets
 
     async def _store(self, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:
         """Store the planned copysets and return their number. Stop early if the pool or a member has changed."""
@@ -169,6 +162,26 @@ class PoolGrowth:
             self._first_election_due.update({(pool.id, record.id): due for record in records})
             added += len(records)
         return added
+
+
+def _can_spread_replicas(pool: PoolRecord, usable: list[ChunkServerView], active: list[ChunkServerView]) -> bool:
+    """Return whether the `usable` disks, among all `active` ones, are in enough zones and on enough machines."""
+    if len(usable) < pool.replicas or len({disk.zone for disk in usable}) < pool.zones:
+        return False
+    # Replicas would share one machine permanently if they were placed there while another is only restarting.
+    all_machines = {disk.server for disk in active if not disk.offline and not disk.draining}
+    usable_machines = {disk.server for disk in usable}
+    return len(usable_machines) >= min(pool.replicas, len(all_machines))
+
+
+def _most_copysets(pool: PoolRecord, disks: list[ChunkServerView], max_load: int) -> int:
+    """Return the number of copysets in the pool at which the disk with the largest share has `max_load` of them.
+
+    For example, with three replicas, a disk that is alone in one of three zones has a third of all replicas. It is in
+    every copyset, so the result is `max_load`, however many disks the other zones have.
+    """
+    shares = shares_of(disks, pool.replicas, pool.zones).values()
+    return round(max_load * sum(shares) / (pool.replicas * max(shares)))
 
 
 def _within_load(planned: list[tuple[int, ...]], load: Counter[int], max_load: int) -> list[tuple[int, ...]]:

@@ -1,38 +1,14 @@
-"""Charge the space of each pool to its volumes, as docs/concepts/space.md describes.
+"""Keep an account of the pool space that each volume is charged, and totals by pool and tenant.
 
-The ledger keeps an account for each volume, and totals for each pool. An account is computed again only when the
-records or the measured usage of its volume, or the account of one of its clones, have changed.
+`charges` has the rules for one volume, and `measurements` their input. The ledger connects the volumes: what a volume
+is charged depends on whether its clones still need its snapshots. An account is computed again only when the volume's
+records or usage, or the account of one of its clones, have changed. docs/concepts/space.md has the user's view.
 
 A deleted volume stays in the *trash* until it is *purged*, and even then its data remains for as long as snapshots or
-clones need it. In the records, `parent == TRASH_ID` holds for both, and a purged one also has the status DELETING. An
-*early purge* frees the trash ahead of time because its space is needed. The chosen volumes count as purged at once, so
-that no other request can claim the same space or recover them.
+clones need it. In the records, `parent == TRASH_ID` holds for both, and a purged one also has the status DELETING.
 
-`entry.sources` are the (volume, snapshot number) pairs whose data a volume reads, as a clone or after a rollback. A
-*hidden* snapshot exists only for such readers. A *tenant* is the namespace of a volume's PVC, or else its owner.
-
-The copysets measure each volume (`VolumeUsage`):
-
-    stored     all that it has on the disks
-    allocated  what its present contents would take without snapshots
-    held       stored - allocated: what it stores only for its snapshots
-    unshared   the part of `stored` that no snapshot or clone includes
-    shared     what it reads from other volumes
-
-What it is *charged* depends on its state and on who needs its snapshots. *Reclaimable* is what purging would free.
-
-    State         Snapshots needed by   Charged          Reclaimable
-    not deleted   something in use      size + held      0
-    not deleted   only the trash        size + held      held
-    in the trash  something in use      kept + unshared  unshared
-    in the trash  the trash or nothing  stored           stored
-    purged        something in use      kept             0
-    purged        only the trash        stored           stored
-    purged        nothing               0                0
-
-*Kept* is stored - unshared - inherited. The *inherited* bytes are those that the deleted volume's largest reader reads.
-They count within that clone's size, and are not charged twice. For example, a deleted volume stores 10 GiB for its
-snapshots, and its clones read 6 GiB and 4 GiB of that. Then 6 GiB are inherited, and 4 GiB are kept.
+The *sources* of a volume are those whose snapshots it reads as a clone. The clone that reads most from a deleted source
+*inherits* those bytes: they count within the clone's size, so the source is not charged for them.
 """
 
 from __future__ import annotations
@@ -40,23 +16,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from enum import Enum
 from typing import NamedTuple
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord
 from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.view.charges import Need, charge_deleted, charge_existing
+from curve_storage.mds.view.measurements import Measurements
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import claim_of
 from curve_storage.wire.snapshots import VolumeUsage
-
-
-class Need(Enum):
-    """Whether a volume's data is needed by a volume or snapshot in use, only by the trash, or by nothing."""
-
-    IN_USE = "a volume or a snapshot needs it"
-    TRASH = "only volumes in the trash need it"
-    NONE = "it is being freed"
 
 
 class Account(NamedTuple):
@@ -65,16 +34,14 @@ class Account(NamedTuple):
     Attributes:
         need: Why the volume's data is kept.
         snapshot_need: Why the data of its snapshots is kept.
-        held: The measured `VolumeUsage.held`.
-        reclaimable: By how much `charged` falls when the volumes that `SpaceLedger.purged_with` returns are purged.
+        held: What it stores only for its snapshots.
+        reclaimable: The part of `charged` that purging the trash would free.
         deleted_ms: When the volume or the last of the deleted clones that need its data was deleted.
-        sources: The volumes whose snapshots it depends on.
-        shared: What a volume that is not deleted reads from other volumes, by their IDs.
-        limit: How much the snapshots of a volume that is not deleted may hold.
-        kept: What a deleted volume stores for snapshots and clones in use, less the inherited bytes. 0 for an estimate.
-        excess: By how much a volume that is not deleted and its snapshots store more than its size, not counting what
-            only the trash needs. It is negative if they store less.
-        is_estimate: It is deleted and charged for all its segments, because its measurement is outstanding.
+        shared: What an existing volume reads from each of its sources.
+        limit: The most that `held` should be for an existing volume.
+        retained: The part of a deleted volume's `charged` that snapshots and clones in use need. 0 for an estimate.
+        excess: By how much an existing volume and its snapshots store more than its size, which may be negative.
+        is_estimate: It is deleted, and is charged for all its segments until it has been measured.
     """
 
     pool: str
@@ -88,7 +55,7 @@ class Account(NamedTuple):
     sources: frozenset[int]
     shared: dict[int, int]
     limit: int
-    kept: int
+    retained: int
     excess: int
     is_estimate: bool
 
@@ -107,20 +74,13 @@ class Totals:
     held: int = 0
     reclaimable: int = 0
     limit: int = 0
-    kept: int = 0
+    retained: int = 0
 
 
 def tenant_of(owner: str, labels: dict[str, str]) -> str:
     """Return the tenant of a volume, which is the namespace of its PVC, or else its owner."""
     namespace = claim_of(labels)[0]
     return f"namespace {namespace}" if namespace else f"owner {owner}"
-
-
-class _Measurement(NamedTuple):
-    """The usage of a volume, and the `deleted_ms` that the volume had when the measurement began."""
-
-    usage: VolumeUsage
-    deleted_ms: int
 
 
 class SpaceLedger:
@@ -133,9 +93,10 @@ class SpaceLedger:
         self._accounts: dict[int, Account] = {}
         # By pool and tenant. The tenant "" stands for all.
         self._totals: dict[tuple[str, str], Totals] = {}
-        self._measured: dict[int, _Measurement] = {}
+        self._measurements = Measurements(tables)
         # For each volume, the bytes that each of its clones reads from it.
         self._readers: dict[int, dict[int, int]] = {}
+        # Indexes of the accounts that are known to have reclaimable bytes, and of those with a positive excess.
         self._reclaimable: set[int] = set()
         self._excess: dict[int, int] = {}
         # The volumes that count as purged although their records do not say so yet, with the number of reasons.
@@ -145,13 +106,14 @@ class SpaceLedger:
 
     def record(self, entry: EntryRecord, usage: VolumeUsage) -> None:
         """Store the usage of a volume. `entry` is its record from before the measurement began."""
-        # A clone that is not complete does not show yet what it shares.
-        if entry.pending_clone is None and self._measured.get(entry.id) != (usage, entry.deleted_ms):
-            self._measured[entry.id] = _Measurement(usage, entry.deleted_ms)
+        if self._measurements.record(entry, usage):
             self._changed.add(entry.id)
 
     def begin_early_purge(self, volumes: Iterable[int]) -> None:
-        """Treat volumes in the trash as purged, until their records say so or `cancel_early_purge` is called."""
+        """Treat volumes in the trash as purged, until their records say so or `cancel_early_purge` is called.
+
+        This is for volumes whose space a request needs. No other request can then claim that space or recover them.
+        """
         for volume in volumes:
             self._early_purges[volume] += 1
             self._changed.add(volume)
@@ -169,8 +131,7 @@ class SpaceLedger:
 
     def usage(self, volume: int) -> VolumeUsage | None:
         """Return the last measurement of a volume, or None if there has been none in this leadership term."""
-        measured = self._measured.get(volume)
-        return measured.usage if measured else None
+        return self._measurements.last(volume)
 
     def account(self, volume: int) -> Account | None:
         """Return the space that is charged to a volume, or None if there is no such volume."""
@@ -192,23 +153,25 @@ class SpaceLedger:
 
         The MDS chooses from these the volumes that get no more space when an overcommitted pool is nearly full.
 
-        A clone's writes can also increase the charge of its deleted source. For example, a clone of 10 GiB has
-        inherited all 10 GiB of its source, and then overwrites 3 GiB. It now stores 3 GiB and inherits 7 GiB, and the
-        source keeps 3 GiB. Together they store 13 GiB, so the clone's excess is 3 GiB. A source is added in this way
-        only to its largest reader, and only if both have the same tenant.
+        A clone that has taken the place of its tenant's deleted volume also answers for that one. For example, a clone
+        of 10 GiB overwrites 3 GiB of what it shared with its deleted source:
+
+            The clone's own excess (it stores 3 GiB)  -7 GiB
+            What it still inherits                     7 GiB
+            What the source now retains                3 GiB
+            The excess of both together                3 GiB
         """
         self.refresh()
         accounts = self._accounts
         found = dict(self._excess)
         for volume, readers in self._readers.items():
-            # Without `kept`, the source is not deleted, not measured yet, or costs nothing beyond the clone's size.
-            if (source := accounts.get(volume)) is not None and source.kept:
-                inherited, clone = max((size, each) for each, size in readers.items())
-                if accounts[clone].tenant == source.tenant and not self._awaits_measurement(
-                    self._tables.entries[clone]
-                ):
-                    # The clone's own excess counts only what it stores itself: 3 - 10 = -7 GiB in the example.
-                    found[clone] = found.get(clone, accounts[clone].excess) + inherited + source.kept
+            source = accounts.get(volume)
+            if source is None or not source.retained:
+                continue
+            inherited, heir = max((size, clone) for clone, size in readers.items())
+            is_same_tenant = accounts[heir].tenant == source.tenant
+            if is_same_tenant and not self._measurements.is_awaited(self._tables.entries[heir]):
+                found[heir] = found.get(heir, accounts[heir].excess) + inherited + source.retained
         return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].pool == pool}
 
     def purged_with(self, volume: int) -> set[int]:
@@ -229,22 +192,18 @@ class SpaceLedger:
         self.refresh()
         return {self._accounts[each].tenant for each in volumes}
 
-    def held_by_deleted_sources(self, volume: int) -> int:
-        """Return the sum of `kept` over a clone's deleted ancestors that exist only for their clones.
-
-        An ancestor with a snapshot that users see is not among them. `count_snapshots` leaves out hidden snapshots.
-        """
+    def retained_by_sources(self, volume: int) -> int:
+        """Return the bytes that a clone's deleted sources, and theirs, retain only for the sake of clones."""
         self.refresh()
         found: set[int] = set()
         waiting = [volume]
         while waiting:
             account = self._accounts.get(waiting.pop())
             for source in account.sources - found if account else ():
-                entry = self._tables.entries.get(source)
-                if entry is not None and entry.parent == TRASH_ID and not self._tables.count_snapshots(source):
+                if self._is_deleted(source) and not self._has_visible_snapshots(source):
                     found.add(source)
                     waiting.append(source)
-        return sum(self._accounts[each].kept for each in found)
+        return sum(self._accounts[each].retained for each in found)
 
     def inheritance(self, source: int, size: int) -> int:
         """Return the bytes now charged to deleted volumes that would be charged to a new clone of `source` instead.
@@ -252,12 +211,12 @@ class SpaceLedger:
         `size` is the size of the snapshot that is cloned.
         """
         self.refresh()
-        return self._inheritance(self._estimate_shared([source], size))
+        return self._inheritance(self._measurements.estimate_shared([source], size))
 
     def inheritance_on_recovery(self, entry: EntryRecord) -> int:
         """Return the bytes charged to a clone's deleted sources that it takes over when recovered from the trash."""
         self.refresh()
-        return self._inheritance(self._shared(entry))
+        return self._inheritance(self._measurements.shared(entry))
 
     def _inheritance(self, shared: dict[int, int]) -> int:
         """Return the bytes that a new reader would inherit, given what it reads from each volume.
@@ -266,9 +225,7 @@ class SpaceLedger:
         one.
         """
         return sum(
-            max(0, size - self._inherited(volume))
-            for volume, size in shared.items()
-            if volume in self._tables.entries and self._tables.entries[volume].parent == TRASH_ID
+            max(0, size - self._inherited(volume)) for volume, size in shared.items() if self._is_deleted(volume)
         )
 
     # ---- Accounting
@@ -296,28 +253,34 @@ class SpaceLedger:
         if entry is None or entry.parent != TRASH_ID or entry.status == DELETING:
             self._early_purges.pop(volume, None)
         if entry is None:
-            self._measured.pop(volume, None)
+            self._measurements.forget(volume)
         new = None if entry is None or entry.directory else self._compute(entry)
         if new == old:
             return
         if old is not None:
-            del self._accounts[volume]
-            self._reclaimable.discard(volume)
-            self._excess.pop(volume, None)
-            self._book(old, -1)
-            for source in old.shared:
-                del self._readers[source][volume]
-                if not self._readers[source]:
-                    del self._readers[source]
+            self._remove_account(volume, old)
         if new is not None:
-            self._accounts[volume] = new
-            if new.reclaimable and not new.is_estimate:
-                self._reclaimable.add(volume)
-            if new.excess > 0:
-                self._excess[volume] = new.excess
-            self._book(new, 1)
-            for source, size in new.shared.items():
-                self._readers.setdefault(source, {})[volume] = size
+            self._add_account(volume, new)
+
+    def _add_account(self, volume: int, account: Account) -> None:
+        self._accounts[volume] = account
+        if account.reclaimable and not account.is_estimate:
+            self._reclaimable.add(volume)
+        if account.excess > 0:
+            self._excess[volume] = account.excess
+        self._book(account, sign=1)
+        for source, size in account.shared.items():
+            self._readers.setdefault(source, {})[volume] = size
+
+    def _remove_account(self, volume: int, account: Account) -> None:
+        del self._accounts[volume]
+        self._reclaimable.discard(volume)
+        self._excess.pop(volume, None)
+        self._book(account, sign=-1)
+        for source in account.shared:
+            del self._readers[source][volume]
+            if not self._readers[source]:
+                del self._readers[source]
 
     def _book(self, account: Account, sign: int) -> None:
         """Add an account to the totals (`sign` is 1) or subtract it (-1), and mark its sources for an update."""
@@ -329,86 +292,46 @@ class SpaceLedger:
             totals.held += sign * account.held
             totals.reclaimable += sign * account.reclaimable
             totals.limit += sign * account.limit
-            totals.kept += sign * account.kept
+            totals.retained += sign * account.retained
             if not totals.accounts:
                 del self._totals[key]
         self._changed.update(account.sources, account.shared)
 
     def _compute(self, entry: EntryRecord) -> Account:
-        """Decide what a volume is charged, which depends on whether it is deleted and on who needs its snapshots."""
-        usage = self._usage_or_estimate(entry)
+        """Return a volume's account. Those of its clones must be up to date."""
+        usage = self._measurements.usage_or_estimate(entry)
         snapshot_need = self._snapshot_need(entry)
-        sources = frozenset(source for source, _ in entry.sources) - {entry.id}
-        need = Need.IN_USE
+        is_deleted = entry.parent == TRASH_ID
+        if is_deleted:
+            inherited = self._inherited(entry.id)
+            charge = charge_deleted(usage, snapshot_need, is_purged=self.is_purged(entry), inherited=inherited)
+        else:
+            charge = charge_existing(entry.size, usage, snapshot_need, has_clones=any(self._clones_of(entry.id)))
         deleted_ms = entry.deleted_ms
-        shared = {}
-        charged = reclaimable = limit = kept = excess = 0
         if snapshot_need is Need.TRASH:
             # The data can be purged only together with the clones, so it is as recent as the last deletion among them.
             deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
-        if entry.parent != TRASH_ID:
-            # A volume in use is charged its whole size, and what its snapshots hold in addition.
-            charged = entry.size + usage.held
-            limit = snapshot_space.limit_of(entry.size, entry.labels)
-            if snapshot_need is Need.TRASH:
-                # Only clones in the trash need its snapshots, so purging those frees what the snapshots hold.
-                reclaimable = usage.held
-            elif snapshot_need is Need.NONE and any(self._clones_of(entry.id)):
-                # Only purged clones refer to its snapshots, so what those hold is about to be freed.
-                charged = entry.size
-            shared = self._shared(entry)
-            # The `min` leaves out held bytes that are reclaimable or about to be freed. For example, a volume of 10 GiB
-            # that stores 13 GiB has an excess of 3 GiB, but of 0 if only the trash needs its snapshots.
-            excess = min(usage.stored, charged - reclaimable) - entry.size
-        elif snapshot_need is Need.IN_USE:
-            # The volume is deleted, but snapshots or clones that are in use still need a part of its data.
-            reclaimable = 0 if self.is_purged(entry) else usage.unshared
-            kept = max(0, usage.stored - usage.unshared - self._inherited(entry.id))
-            charged = kept + reclaimable
-        elif snapshot_need is Need.TRASH or not self.is_purged(entry):
-            # Only the trash needs the volume, so purging can free all of it.
-            need = Need.TRASH
-            charged = usage.stored
-            reclaimable = usage.stored
-        else:
-            # The volume is purged and nothing needs its data, so it is charged nothing.
-            need = Need.NONE
-        # Until a deleted volume has been measured, its figures are estimates. They are charged, but `kept` and
-        # `reclaimable_accounts` leave them out.
-        is_estimate = entry.parent == TRASH_ID and charged > 0 and self._awaits_measurement(entry)
+        is_estimate = is_deleted and charge.charged > 0 and self._measurements.is_awaited(entry)
         return Account(
             pool=entry.pool,
             tenant=tenant_of(entry.owner, entry.labels),
-            need=need,
+            need=charge.need,
             snapshot_need=snapshot_need,
-            charged=charged,
+            charged=charge.charged,
             held=usage.held,
-            reclaimable=reclaimable,
+            reclaimable=charge.reclaimable,
             deleted_ms=deleted_ms,
-            sources=sources,
-            shared=shared,
-            limit=limit,
-            kept=0 if is_estimate else kept,
-            excess=excess,
+            sources=frozenset(source for source, _sn in entry.sources) - {entry.id},
+            shared={} if is_deleted else self._measurements.shared(entry),
+            limit=0 if is_deleted else snapshot_space.limit_of(entry.size, entry.labels),
+            retained=0 if is_estimate else charge.retained,
+            excess=charge.excess,
             is_estimate=is_estimate,
         )
 
-    def _awaits_measurement(self, entry: EntryRecord) -> bool:
-        """Return whether a volume has not been measured since it was created, deleted or recovered."""
-        # A volume that is purged during a rollback stays incomplete, and is never measured.
-        if entry.pending_clone and entry.status == DELETING:
-            return False
-        return entry.id not in self._measured or self._measured[entry.id].deleted_ms != entry.deleted_ms
-
-    def _shared(self, entry: EntryRecord) -> dict[int, int]:
-        """Return the bytes that a volume reads from each of its sources, which are estimated until it is measured."""
-        if entry.id in self._measured:
-            return self._measured[entry.id].usage.shared
-        return self._estimate_shared({source for source, _ in entry.sources} - {entry.id}, entry.size)
-
     def _snapshot_need(self, entry: EntryRecord) -> Need:
         """Return the strongest need for a volume's snapshots, by users, by the volume itself or by its clones."""
-        if any(not each.hidden for each in self._tables.snapshots.get(entry.id, {}).values()):
+        if self._has_visible_snapshots(entry.id):
             return Need.IN_USE
         # A volume that was rolled back reads from its own snapshot.
         if entry.parent != TRASH_ID and any(source == entry.id for source, _ in entry.sources):
@@ -423,6 +346,14 @@ class SpaceLedger:
                 found = Need.TRASH
         return found
 
+    def _is_deleted(self, volume: int) -> bool:
+        entry = self._tables.entries.get(volume)
+        return entry is not None and entry.parent == TRASH_ID
+
+    def _has_visible_snapshots(self, volume: int) -> bool:
+        """Return whether a volume has snapshots that users see. A `hidden` one exists only for its readers."""
+        return any(not each.hidden for each in self._tables.snapshots.get(volume, {}).values())
+
     def _clones_of(self, volume: int) -> Iterator[EntryRecord]:
         for sn in self._tables.snapshots.get(volume, ()):
             yield from (each for each in self._tables.dependants.get((volume, sn), {}).values() if each.id != volume)
@@ -430,27 +361,3 @@ class SpaceLedger:
     def _inherited(self, volume: int) -> int:
         """Return the bytes of a deleted volume that count within the size of the clone that has taken its place."""
         return max(self._readers.get(volume, {}).values(), default=0)
-
-    def _usage_or_estimate(self, entry: EntryRecord) -> VolumeUsage:
-        """Return a volume's usage. Until it has been measured since its deletion, all its segments count as written."""
-        # A measurement is valid if the volume was neither deleted nor recovered since. -1 matches no volume.
-        usage, deleted_ms = self._measured.get(entry.id, (VolumeUsage(), -1))
-        if deleted_ms == entry.deleted_ms:
-            return usage
-        allocated = self._tables.allocated(entry.id)
-        stored = allocated + usage.held
-        # The third field is `unshared`. If the volume has snapshots, they are presumed to include everything.
-        return VolumeUsage(stored, allocated, 0 if entry.id in self._tables.snapshots else stored, usage.shared)
-
-    def _estimate_shared(self, sources: Iterable[int], size: int) -> dict[int, int]:
-        """Return the most that a clone of these volumes can read from each of them and from their own sources."""
-        shared: dict[int, int] = {}
-        waiting = list(sources)
-        while waiting and size:
-            entry = self._tables.entries.get(waiting.pop())
-            if entry is not None and entry.id not in shared:
-                usage = self._usage_or_estimate(entry)
-                shared[entry.id] = min(size, usage.stored - usage.unshared)
-                size -= shared[entry.id]
-                waiting += (source for source, _ in entry.sources)
-        return shared

@@ -1,17 +1,7 @@
-"""Choose the deleted volumes to purge when space is needed.
+"""Choose the deleted volumes to purge from the trash when space is needed.
 
-Each tenant is guaranteed a *share* of the trash, which the requests of other tenants cannot purge. The amounts come
-from the `ledger`.
-
-A *tenant* is the namespace of a volume's PVC, or else its owner.
-
-A volume's *reclaimable* bytes are those that only the trash needs. Its *group* is the deleted volumes that must all be
-purged to free them, and these may belong to different tenants. For example, B is a clone of A, and is in the trash:
-
-    A is            Reclaimable bytes of A                   Freed by purging
-    in the trash    all that it stores                       A and B
-    already purged  what it still stores because B reads it  B
-    not deleted     its deleted snapshot, which B reads      B
+Each *tenant* (the namespace of a volume's PVC, or else its owner) is guaranteed a *share* of the trash, which the
+requests of other tenants cannot purge. The amounts come from the `ledger`.
 """
 
 from __future__ import annotations
@@ -21,7 +11,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from curve_storage.mds.state.tables import Tables
-from curve_storage.mds.view.ledger import Need, SpaceLedger
+from curve_storage.mds.view.charges import Need
+from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.model.snapshot_space import trash_share
 from curve_storage.units import TiB
 
@@ -29,6 +20,34 @@ MIN_FREE_FRACTION = 0.02
 """The free fraction of a disk below which deleted volumes are purged early, except for each tenant's share."""
 _MIN_SEGMENTS_BYTES = TiB
 """The lowest limit on the total size of the segments in the trash of a pool."""
+
+
+class Purge(NamedTuple):
+    """The IDs of the volumes to purge, and the bytes that this frees."""
+
+    volumes: list[int]
+    freed: int
+
+
+class _Reclaimable(NamedTuple):
+    """Data of one volume that only the trash needs.
+
+    The volume that stores it need not be among those to purge. For example, B is a clone of A, and is in the trash:
+
+        A is          The data                              `to_purge`
+        in the trash  all that A stores                     A and B
+        in use        a deleted snapshot of A that B reads  B
+
+    Attributes:
+        to_purge: The deleted volumes that must all be purged to free it.
+        tenants: The tenants that own those volumes.
+    """
+
+    stored_by: int
+    size: int
+    deleted_ms: int
+    to_purge: set[int]
+    tenants: set[str]
 
 
 def choose_to_purge(
@@ -39,44 +58,57 @@ def choose_to_purge(
     *,
     tenant: str = "",
     may_purge: Callable[[set[int]], bool] = lambda volumes: True,
-) -> tuple[list[int], int]:
-    """Choose volumes in the trash to purge to free `wanted` bytes, and return them with the bytes actually freed.
+) -> Purge:
+    """Choose volumes in the trash to purge to free `wanted` bytes, or as many as possible.
 
-    That may be less than wanted. The trash of `tenant`, who needs the space, comes first. Then follows the trash that
-    other tenants have beyond their guaranteed share. Both are taken oldest first. `may_purge` can exclude a set of
-    volumes that would have to be purged together.
+    The trash of `tenant`, who needs the space, comes first. Then follows the trash that other tenants have beyond their
+    guaranteed share. Both are taken oldest first. `may_purge` can exclude a set of volumes that would have to be purged
+    together.
     """
-    accounts = ledger.reclaimable_accounts(pool)
-    groups = {volume: ledger.purged_with(volume) for volume in accounts}
-    # Data counts towards the share of a tenant that would lose a volume with it, which may be the owner of a clone.
-    losers = {volume: ledger.tenants_of(together) for volume, together in groups.items()}
-    share = trash_share(capacity, len(set().union(*losers.values())))
-    # Each tenant's newest volumes are protected until they fill its share. The rest are candidates, which sort with
-    # those that only `tenant` would lose first, and then by age.
-    protected: Counter[str] = Counter()
-    candidates = []
-    for volume in sorted(accounts, key=lambda each: (accounts[each].deleted_ms, each), reverse=True):
-        account = accounts[volume]
-        others = sorted(losers[volume] - {tenant})
-        # The tenant that needs the space gets no protection. The data is protected if it fits into the share of any
-        # other tenant that would lose it. It is stored only once, so it counts against only one share.
-        if with_room := [each for each in others if protected[each] + account.reclaimable <= share]:
-            protected[with_room[0]] += account.reclaimable
-        else:
-            candidates.append((bool(others), account.deleted_ms, volume))
-    # `chosen` are the volumes to purge. `counted` are those whose bytes are in `freed`, so that overlapping groups
-    # count them once. The two differ by volumes such as an A that is not deleted: it frees bytes, but is not purged.
+    items = _list_reclaimable(ledger, pool)
+    share = trash_share(capacity, len({each for item in items for each in item.tenants}))
+    oldest_first = _unprotected(items, share, tenant)[::-1]
+    own = [item for item in oldest_first if item.tenants <= {tenant}]
+    foreign = [item for item in oldest_first if not item.tenants <= {tenant}]
+
+    unfreed = {item.stored_by: item.size for item in items}
     chosen: set[int] = set()
-    counted: set[int] = set()
     freed = 0
-    for _, _, volume in sorted(candidates):
+    for item in own + foreign:
         if freed >= wanted:
             break
-        if may_purge(together := groups[volume]):
-            chosen |= together
-            freed += sum(accounts[each].reclaimable for each in {volume, *together} - counted if each in accounts)
-            counted |= {volume, *together}
-    return sorted(chosen), freed
+        if may_purge(item.to_purge):
+            chosen |= item.to_purge
+            # The purged volumes free their own data too, unless an earlier item has already counted it.
+            freed += sum(unfreed.pop(volume, 0) for volume in {item.stored_by, *item.to_purge})
+    return Purge(sorted(chosen), freed)
+
+
+def _list_reclaimable(ledger: SpaceLedger, pool: str) -> list[_Reclaimable]:
+    """Return the data in a pool that only the trash needs, with the most recently deleted first."""
+    items = []
+    for volume, account in ledger.reclaimable_accounts(pool).items():
+        to_purge = ledger.purged_with(volume)
+        tenants = ledger.tenants_of(to_purge)
+        items.append(_Reclaimable(volume, account.reclaimable, account.deleted_ms, to_purge, tenants))
+    return sorted(items, key=lambda item: (item.deleted_ms, item.stored_by), reverse=True)
+
+
+def _unprotected(newest_first: list[_Reclaimable], share: int, requester: str) -> list[_Reclaimable]:
+    """Return the items that are left after each tenant but `requester` has filled its share with its newest ones.
+
+    With a share of 10 GiB and items of 6, 5 and 4 GiB, the first and the last are protected.
+    """
+    used_share: Counter[str] = Counter()
+    unprotected = []
+    for item in newest_first:
+        with_room = [each for each in item.tenants - {requester} if used_share[each] + item.size <= share]
+        if with_room:
+            # The data is stored only once, so it counts against only one share, even if several tenants would lose it.
+            used_share[min(with_room)] += item.size
+        else:
+            unprotected.append(item)
+    return unprotected
 
 
 class _TrashedVolume(NamedTuple):
@@ -111,6 +143,7 @@ def choose_to_limit_segments(ledger: SpaceLedger, tables: Tables, pool: str, pro
     excess = sizes.total() - max(_MIN_SEGMENTS_BYTES, 2 * provisionable)
     if excess <= 0:
         return []
+    # `pop` then takes each tenant's emptiest volume.
     for each in volumes.values():
         each.sort(reverse=True)
     chosen = []

@@ -1,6 +1,8 @@
-"""Decide who may write to a volume, and fence previous writers.
+"""Attach volumes to their holders, and fence previous writers.
 
-Attaching a volume to another holder is safe because these steps happen in order, under the volume's lock:
+The *holder* is the node or component to which a volume is attached. The *epoch* is a number in every access token. To
+*fence* a volume is to make its copysets reject the tokens of older epochs. Attaching a volume to another holder is safe
+because these steps happen in order, under the volume's lock:
 
 1. The new epoch is committed to etcd.
 2. Every copyset that holds a segment of the volume commits the epoch through Raft (the FENCE request).
@@ -10,52 +12,28 @@ Attaching a volume to another holder is safe because these steps happen in order
 If the MDS crashes in between, the next attach, open or segment allocation completes the fencing first.
 
 A release fences nobody, so that it works while chunkservers are down. The former holder can thus still write, which is
-harmless until the volume is attached again. That attach fences it.
-
-Two machines can have the same node name, for example a cloned VM, or a replaced node that is still running. A machine
-therefore sends its own ID when it opens a volume for writing. If the ID differs from that of the previous writer, the
-volume gets a new epoch and is fenced in the same way. The new machine may keep presenting the epoch of its attachment.
-
-The *holder* is the node or component to which a volume is attached. The *epoch* is a number in every access token, and
-a copyset rejects tokens with an older one than it has committed. The *generation* is 0 while an epoch is unused. Each
-open for writing increases it, and releasing a writable attachment makes it at least 1. A *host* is the ID of a machine.
-`EntryRecord.hosts` lists those that have written during this attachment, with the current writer last.
+harmless until the volume is attached again. That attach starts a new epoch if the present one is *used*, that is, if
+anyone may write with it. A `generation` other than 0 records this.
 
 A *shared* volume is attached to several nodes, which `EntryRecord.shared` lists. All may read it, but only its *owner*
-may write: the one machine that has last acquired it, whose node is then the holder. Every change of the owner or of the
-nodes starts a new epoch. A *standby* volume is held by a replication, and cannot be taken from it even by force.
+may write: the one machine that has last acquired it, whose node is then the holder. A *standby* volume is held by a
+replication, and cannot be taken from it even by force.
 """
 
 from __future__ import annotations
-
-from dataclasses import dataclass, field
 
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state.records import EntryRecord, SessionRecord, SharedAttachment
+from curve_storage.mds.state.records import EntryRecord, SharedAttachment
 from curve_storage.mds.volumes import sharing
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import standby
 from curve_storage.model.holder import Holder, NodeHolder, describe_holder, get_node_name
 from curve_storage.untrusted import shell_word
-from curve_storage.wire.token import volume_scope
-
-_MAX_REMEMBERED_HOSTS = 8
-"""The number of recent writer machines that are remembered for each attachment."""
-
-
-@dataclass(frozen=True, slots=True)
-class OpenedVolume:
-    """The result of opening a volume or refreshing a session: the volume, the session and an access token."""
-
-    entry: EntryRecord
-    session: SessionRecord
-    token: bytes
-    data_key: bytes = field(default=b"", repr=False)
 
 
 def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
@@ -91,7 +69,7 @@ def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
         )
 
 
-def _log_fields(holder: Holder | None) -> dict[str, object]:
+def holder_fields(holder: Holder | None) -> dict[str, object]:
     """Return the field that names a holder in an event. It is `node` only for a node."""
     if holder is None:
         return {}
@@ -111,8 +89,22 @@ def _in_use_error(holder: Holder, where: str) -> InUse:
     )
 
 
+def _check_may_take(previous: Holder | None, *, force: bool, from_holder: Holder | None, where: str) -> None:
+    """Raise an error unless a request may take a volume from its `previous` holder."""
+    if from_holder is None:
+        standby.check_not_held(previous, "attach", where)
+        if previous is not None and not force:
+            raise _in_use_error(previous, where)
+    elif previous != from_holder:
+        raise FailedPrecondition(
+            f"cannot take the volume over: it is no longer attached to {describe_holder(from_holder)}",
+            where=where,
+            todo="Retry",
+        )
+
+
 class Attachments:
-    """Attaches volumes to holders, opens sessions on them and fences previous writers."""
+    """Attaches volumes to holders, releases them and fences previous writers."""
 
     def __init__(self, context: MdsContext, caller: CopysetCaller, namespace: Namespace, sessions: Sessions) -> None:
         self._context = context
@@ -171,29 +163,19 @@ class Attachments:
                 # This may be the retry of an attach whose fencing did not finish.
                 return await self.fence(entry, timeout)
             previous = entry.holder
-            if from_holder is None:
-                standby.check_not_held(previous, "attach", where)
-                if previous is not None and not force:
-                    raise _in_use_error(previous, where)
-            elif previous != from_holder:
-                raise FailedPrecondition(
-                    f"cannot take the volume over: it is no longer attached to {describe_holder(from_holder)}",
-                    where=where,
-                    todo="Retry",
-                )
-            # `hosts` and `attach_epoch` describe the changes of machine within one attachment, so they start afresh.
+            _check_may_take(previous, force=force, from_holder=from_holder, where=where)
+            # `hosts` and `attach_epoch` record which machines have written during one attachment, so they start afresh.
             entry = msgspec.structs.replace(
                 entry, holder=holder, attached_by=by, read_only_attach=read_only, hosts=(), attach_epoch=0
             )
-            # Start a new epoch if anyone may still write with the present one. That is so if the volume is taken from a
-            # holder, or if the epoch has been used.
-            if previous is not None or entry.generation:
+            is_epoch_used = previous is not None or entry.generation > 0
+            if is_epoch_used:
                 entry = msgspec.structs.replace(entry, epoch=self._context.next_epoch(entry.epoch), generation=0)
             await self._sessions.commit_epoch(entry)
             taken_from = describe_holder(previous) if previous else ""
             self._context.on_event(
                 "volume_attached",
-                {"volume": entry.id, **_log_fields(holder), "epoch": entry.epoch, "taken_from": taken_from},
+                {"volume": entry.id, **holder_fields(holder), "epoch": entry.epoch, "taken_from": taken_from},
             )
             return await self.fence(entry, timeout)
 
@@ -253,10 +235,10 @@ class Attachments:
                 return entry
             if holder is None:
                 standby.check_not_held(entry.holder, "release", self._context.tables.path(entry))
-            self._context.on_event("volume_released", {"volume": entry.id, **_log_fields(entry.holder)})
-            # A holder with write access knows the epoch, and could open the volume with it later, even if it has not
-            # done so yet. Mark the epoch as used (generation 0 becomes 1), so that the next attach starts a new one.
-            generation = entry.generation or int(not entry.read_only_attach)
+            self._context.on_event("volume_released", {"volume": entry.id, **holder_fields(entry.holder)})
+            # Each open for writing raises the generation. A holder with write access that has not opened the volume
+            # still knows the epoch and could use it later, so the epoch counts as used then too.
+            generation = entry.generation if entry.read_only_attach else max(entry.generation, 1)
             return await self._store(entry, holder=None, attached_by="", read_only_attach=False, generation=generation)
 
     async def _release_shared(self, entry: EntryRecord, holder: Holder | None) -> EntryRecord:
@@ -297,141 +279,6 @@ class Attachments:
                 ) from error
         return await self._store(entry, fenced_epoch=entry.epoch)
 
-    async def open(
-        self,
-        path: str,
-        entry_id: int,
-        *,
-        epoch: int,
-        write: bool,
-        client: str,
-        timeout: float,
-        opener: int = 0,
-        attempt: int = 0,
-        host: str = "",
-        node: str = "",
-        shared_node: str = "",
-        with_key: bool = False,
-    ) -> OpenedVolume:
-        """Open a session on a volume, fencing previous writers first if necessary.
-
-        Args:
-            path: The volume's path. It is ignored if `entry_id` is given.
-            entry_id: The volume's ID, or 0.
-            epoch: The epoch that the client received with its attachment, or 0 for the current epoch.
-            write: Whether to open the volume for writing.
-            client: A description of the client, for messages.
-            timeout: Seconds to wait for fencing.
-            opener: See `Sessions.open`.
-            attempt: See `Sessions.open`.
-            host: The ID of the client's machine, or "" if the client did not send one.
-            node: The node in the caller's certificate, which is checked for access. It is "" for an administrator.
-            shared_node: The node whose attachment of a shared volume is used. It equals `node` if that is set. An
-                administrator's certificate names no node, so such a client states it in the request.
-            with_key: Whether to return the data key. If its master key is missing, nothing changes.
-        """
-        entry = self._namespace.find_volume(path, entry_id)
-        async with self._context.locks.hold(entry.id):
-            entry = self._namespace.find_complete_volume(entry.id)
-            # Write access is checked below, in a way that also applies to an administrator.
-            check_node(entry, node)
-            where = self._context.tables.path(entry)
-            self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
-            # Only the replication may open a standby volume, and it presents the epoch of its attachment.
-            if not epoch:
-                standby.check_not_held(entry.holder, "open", where)
-            if write and entry.read_only_attach:
-                to_holder = f" to {describe_holder(entry.holder)}" if entry.holder else ""
-                raise PermissionDenied(
-                    f"the volume is attached read-only{to_holder}",
-                    where=where,
-                    todo="Open it for reading, or attach it for writing",
-                )
-            if write and entry.shared and not sharing.is_owner(entry, shared_node, host):
-                raise PermissionDenied(
-                    "cannot open the shared volume for writing: this machine does not own it",
-                    where=where,
-                    todo="Attach it as a shared volume, or detach it from all nodes first",
-                )
-            data_key = self._context.data_key_of(entry) if with_key else b""
-            # Record the node's first use of its shared attachment; later calls return `entry` itself. If the node is
-            # lost, only a used attachment has to be fenced.
-            if (opened := sharing.with_opened(entry, shared_node)) is not entry:
-                entry = await self._store(opened)
-            # A machine other than the current writer, or the first one of this attachment, wants to write.
-            if write and host and entry.hosts[-1:] != (host,):
-                entry = await self._switch_host(entry, host)
-            entry = await self.fence(entry, timeout)
-            entry, session = await self._sessions.open(
-                entry, write=write, client=client, opener=opener, attempt=attempt
-            )
-            return self._issue_token(entry, session, data_key)
-
-    def _effective_epoch(self, entry: EntryRecord, epoch: int, host: str) -> int:
-        """Return the fencing epoch to validate for a client that opens a volume with `epoch`.
-
-        A client presents the epoch that it got with its attachment. Two events start a new epoch without ending the
-        attachment: a change of the writing machine, and a restore of the metadata from a backup. Both save the
-        attachment's first epoch in `attach_epoch`, so that the client's epoch can still pass for the current one.
-
-        For example, a volume is attached at epoch 5, and machine A writes to it. Machine B has the same node name and
-        opens it. Now the epoch is 6, `attach_epoch` is 5, and `hosts` is (A, B):
-
-            Machine    Presents  Result
-            B          5 or 0    6
-            A          5 or 0    Fenced, because B has replaced it
-            not named  5         5, which the caller rejects: the client could be A
-            B          4         4, which the caller rejects: it is from an earlier attachment
-
-        Raises:
-            Fenced: Another machine with the same node name has taken the volume over from this one.
-        """
-        if host in entry.hosts[:-1] and epoch < entry.epoch:
-            raise Fenced(
-                f"another machine with the same node name ({get_node_name(entry.holder) or 'unknown'}) has taken the "
-                "volume over",
-                where=self._context.tables.path(entry),
-                todo="Give each node a unique name. To use the volume on this machine again, run "
-                "`curve volume release` and attach it",
-            )
-        is_earlier_in_attachment = 0 < entry.attach_epoch <= epoch < entry.epoch
-        # The client must name its machine, to show that it was not replaced. Without recorded hosts, nobody was.
-        may_continue = is_earlier_in_attachment and bool(host or not entry.hosts)
-        return entry.epoch if may_continue or not epoch else epoch
-
-    async def _switch_host(self, entry: EntryRecord, host: str) -> EntryRecord:
-        """Record `host` as the writing machine, and start a new epoch if another machine was writing before."""
-        hosts = (*(each for each in entry.hosts if each != host), host)[-_MAX_REMEMBERED_HOSTS:]
-        if not entry.hosts:
-            # The caller commits this change together with the new session.
-            return msgspec.structs.replace(entry, hosts=hosts)
-        entry = msgspec.structs.replace(
-            entry,
-            hosts=hosts,
-            attach_epoch=entry.attach_epoch or entry.epoch,
-            epoch=self._context.next_epoch(entry.epoch),
-            generation=0,
-        )
-        await self._sessions.commit_epoch(entry)
-        self._context.on_event(
-            "volume_changed_machine", {"volume": entry.id, **_log_fields(entry.holder), "epoch": entry.epoch}
-        )
-        return entry
-
-    async def refresh(self, volume: int, session_id: str, node: str = "") -> OpenedVolume:
-        """Extend a session and issue a new access token for it."""
-        entry = self._namespace.find_volume("", volume)
-        async with self._context.locks.hold(entry.id):
-            entry = self._namespace.find_volume("", entry.id)
-            # A session ID is not proof of access, because anyone can construct one. A writer's begins with "w.".
-            check_node(entry, node, write=session_id.startswith("w."))
-            session = await self._sessions.renew(entry, session_id)
-            return self._issue_token(entry, session)
-
-    async def close(self, volume: int, session_id: str) -> None:
-        async with self._context.locks.hold(volume):
-            await self._sessions.close(volume, session_id)
-
     def check_epoch(self, entry: EntryRecord, epoch: int) -> None:
         """Raise Fenced if `epoch` is older than the volume's epoch, or InvalidArgument if it is newer."""
         where = self._context.tables.path(entry)
@@ -448,10 +295,3 @@ class Attachments:
                 where=where,
                 todo="",
             )
-
-    def _issue_token(self, entry: EntryRecord, session: SessionRecord, data_key: bytes = b"") -> OpenedVolume:
-        expires = self._context.clock.wall() + self._context.config.token_ttl
-        token = self._context.signer.sign(
-            volume_scope(entry.id), epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
-        )
-        return OpenedVolume(entry, session, token, data_key)

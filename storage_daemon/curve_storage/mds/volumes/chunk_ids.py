@@ -1,6 +1,9 @@
 """Chunk IDs that encode their position in the volume, so that a restore can rebuild a lost segment record.
 
-    segment serial number (37 bits) | segment index in the volume (18 bits) | chunk in segment (6 bits)
+    serial number (37 bits) | segment index in the volume (18 bits) | chunk in segment (6 bits)
+
+The *serial number* comes from a cluster-wide counter, and makes the ID unique. Each allocation of a segment takes one.
+A clone or rollback takes a single one for all of its new segments, which differ by their index.
 
 The copyset records which volume the chunk belongs to. All IDs stay below 2**62, so that code compiled with mypyc keeps
 them unboxed.
@@ -14,8 +17,8 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, MAX_SEGMENTS
 SERIAL = "segment"
 """The name of the counter of segment serial numbers."""
 _SERIAL_UNIT = MAX_SEGMENTS * CHUNKS_PER_SEGMENT
-_SECONDS_SHIFT = 5
-"""Serial numbers keep up with the wall time at 32 a second. Snapshot numbers do so at one a second."""
+SERIALS_PER_SECOND = 32
+"""Each MDS leader starts the counter at no less than the wall time in seconds multiplied by this."""
 
 
 def first_chunk(serial: int, index: int) -> int:
@@ -34,27 +37,28 @@ def serial_of(chunk: int) -> int:
 
 
 async def reserve(context: MdsContext) -> int:
-    """Reserve a segment serial number, the leading part of its chunk IDs, that is higher than all earlier ones.
+    """Reserve a serial number that is higher than all earlier ones.
 
-    The counter never falls behind the wall clock, so IDs that were issued just before a loss of metadata are not
-    reused.
+    The counter starts from the wall time, so IDs that were issued just before a loss of metadata are not reused.
     """
     now = int(context.clock.wall())
-    floor = now << _SECONDS_SHIFT if now < MAX_PLAUSIBLE_TIME else 0
+    floor = now * SERIALS_PER_SECOND if now < MAX_PLAUSIBLE_TIME else 0
     return await context.state.reserve(SERIAL, batch=256, floor=floor)
 
 
-def birth_of(serial: int) -> int:
-    """Return which snapshot number a volume had reached when a clone or rollback gave it new segments.
+async def reserve_for_clone(context: MdsContext, min_sn: int) -> int:
+    """Reserve the serial number of a clone or rollback, which also determines the volume's next snapshot number.
 
-    `serial` is the part that the chunk IDs of those segments have in common. `reserve_for_clone` chooses it.
+    The volume's writes carry a *snapshot number*, which must be above those of the snapshots that do not include them.
+    After a clone or rollback it is `sn_of_clone(serial)`, so it can be derived from any of the new chunk IDs. That
+    number is at least `min_sn`, and at least the wall time in seconds.
+
+    For example, with a `min_sn` of 1005 at the time 1000, the serial number is at least 1005 * 32.
     """
-    return serial >> _SECONDS_SHIFT
+    sn = max(min_sn, context.wall_seconds())
+    return await context.state.reserve(SERIAL, batch=256, minimum=sn * SERIALS_PER_SECOND)
 
 
-async def reserve_for_clone(context: MdsContext, sn: int) -> int:
-    """Reserve the serial number that all new segments of a clone or rollback use in their chunk IDs.
-
-    It also encodes a snapshot number of at least `sn`, which `birth_of` extracts.
-    """
-    return await context.state.reserve(SERIAL, batch=256, minimum=context.next_epoch(sn - 1) << _SECONDS_SHIFT)
+def sn_of_clone(serial: int) -> int:
+    """Return the snapshot number that a volume gets with the clone or rollback that has this serial number."""
+    return serial // SERIALS_PER_SECOND

@@ -1,16 +1,12 @@
 """Keep a copy of each volume's records in the copysets, from which a restore of the metadata rebuilds them.
 
 A volume's *facts* are its entry, its path, its snapshots and its writer's session. Its segments are not among them,
-because the copysets know their own chunks. The facts go to two copysets, the volume's *homes*, and to a further one
-if neither answers. A restore asks all copysets and takes the highest version.
+because the copysets know their own chunks. The facts go to a few copysets, the volume's *homes*. One home that has
+committed them is enough, because a restore asks all copysets and takes the highest version.
 
 The facts are recorded after the change in etcd, but before anything relies on it: before a snapshot or a clone reaches
 a copyset, and before a client is told that it may write. The newest facts therefore always describe a state in which
 the MDS could have crashed, and a restore continues from there.
-
-The data of an encrypted volume is useless without its key, so that must outlast the homes. Every copyset gets the *key
-record*, the data key wrapped with a master key, before its first chunk of the volume. It gets it again in a rotation;
-see `mds.key_rotation`.
 
 A restore has *skipped* copysets if it has continued without some that did not answer. Until an administrator resolves
 that, they may have newer facts than the MDS knows.
@@ -39,17 +35,13 @@ from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import EntryRecord, HomeRecord, SessionRecord, SnapshotRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.open_pools import OpenPools
+from curve_storage.mds.volumes.fact_homes import FactHomes
 from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.messages import MessageType, group_id
 
 VERSION = "facts"
 """The name of the counter of the facts' versions."""
 INTERVAL_SECONDS = 1.0
-COPIES = 2
-_MAX_HOMES = 8
-"""The number of homes from which a volume gets no further ones, even if none of them answers."""
-_CANDIDATES = 64
-"""The maximum number of copysets that are examined when choosing where to store a copy of a volume's records."""
 _TIMEOUT_SECONDS = 1.0
 _RETRY_SECONDS = 0.1
 _CONCURRENT_VOLUMES = 8
@@ -109,13 +101,14 @@ class FactRecorder:
         self._pools = pools
         self._tables = context.tables
         self._caller = caller
+        self._homes = FactHomes(context, pools, caller)
         self._locks = KeyedLocks()
         # The digest of the facts that this MDS has recorded for each volume since it became leader. It is empty from
         # the start of a send until a home confirms it: a request that timed out may still have been committed, so even
         # a return to the previous facts must be sent.
         self._recorded: dict[int, bytes] = {}
-        # The number of deleted pools at the last run. It starts at -1, so that the first run examines all volumes.
-        self._deleted_pools = -1
+        # The number of deleted pools when all volumes were last examined, or None before the first time.
+        self._deleted_pools: int | None = None
         # The removed volumes whose facts are still in a home.
         self._removed: set[int] = set()
 
@@ -161,8 +154,8 @@ class FactRecorder:
     async def send_key(self, entry: EntryRecord, copysets: Collection[CopysetKey], timeout: float) -> None:
         """Store a volume's encrypted data key, if it has one, in the copysets that are about to get its chunks.
 
-        The caller must hold the volume's lock until the segments are committed, so that a rotation finds the copysets.
-        Raises Unavailable.
+        The data is useless without the key, so the key must outlast the homes. The caller must hold the volume's lock
+        until the segments are committed, so that a key rotation finds the copysets. Raises Unavailable.
         """
         if record := key_records.encode(entry):
             requests = {key: KeyRecordsRequest(group_id(*key), {entry.id: record}) for key in copysets}
@@ -171,22 +164,14 @@ class FactRecorder:
     async def run_once(self) -> None:
         """Copy to the copysets the changes of volume metadata that no request has copied yet.
 
-        Such changes come from background work or from an earlier leader, for example.
+        Such changes come from background work or from an earlier leader, for example. `tables.changed_facts` is the
+        queue of entries to examine, to which the tables add with every change.
         """
         tables = self._tables
-        changed = self._tables.changed_facts
-        # `changed` is the set of entries to examine, to which the tables add with every change. All volumes are
-        # examined in three cases: in a leader's first run, after a change of a directory (it is part of many paths),
-        # and after the deletion of a pool (it takes homes with it).
-        directories = [each for each in changed if each in tables.entries and tables.entries[each].directory]
-        if directories or self._deleted_pools != len(tables.deleted_pools):
-            self._deleted_pools = len(tables.deleted_pools)
-            # This is for the first run: a home without an entry is a removal that an earlier leader left unfinished.
-            self._removed |= tables.homes.keys() - tables.entries.keys()
-            changed.update(tables.entries)
-            changed.difference_update(each.id for each in tables.entries.values() if each.directory)
+        if self._needs_full_scan():
+            self._queue_all_volumes()
         # A random choice keeps the volumes of an unavailable pool from holding up the others.
-        chosen = sorted(changed)
+        chosen = sorted(tables.changed_facts)
         if len(chosen) > _VOLUMES_PER_RUN:
             chosen = self._context.rng.sample(chosen, _VOLUMES_PER_RUN)
         async for volumes in batches(chosen, _CONCURRENT_VOLUMES):
@@ -195,6 +180,23 @@ class FactRecorder:
         if self._removed and not restore_findings.has_skipped(tables):
             async for volumes in batches(sorted(self._removed), _CONCURRENT_VOLUMES):
                 await gather_all([self._finish_removal(volume) for volume in volumes])
+
+    def _needs_full_scan(self) -> bool:
+        """Return whether volumes that are not queued may have outdated facts."""
+        tables = self._tables
+        # This is so in a leader's first run, and after the deletion of a pool, which takes homes with it.
+        if self._deleted_pools != len(tables.deleted_pools):
+            return True
+        # A directory is part of the paths of many volumes.
+        return any(each in tables.entries and tables.entries[each].directory for each in tables.changed_facts)
+
+    def _queue_all_volumes(self) -> None:
+        """Queue every volume, and every removal that was left unfinished, for example by an earlier leader."""
+        tables = self._tables
+        self._deleted_pools = len(tables.deleted_pools)
+        tables.changed_facts.update(tables.entries)
+        tables.changed_facts.difference_update(each.id for each in tables.entries.values() if each.directory)
+        self._removed |= tables.homes.keys() - tables.entries.keys()
 
     async def _catch_up(self, volume: int) -> None:
         # Discard it before sending, so that a change in the meantime adds it again.
@@ -213,11 +215,11 @@ class FactRecorder:
     async def _attempt(self, volume: int, timeout: float, silent: set[CopysetKey], *, trust_etcd: bool = False) -> bool:
         """Send the facts unless they are recorded, and return whether they are now. Add failed homes to `silent`.
 
-        One home that has committed them is enough, because a restore asks all copysets. The result is also True if
-        there is nothing to record, because the volume or its pool is gone.
+        The result is also True if there is nothing to record, because the volume or its pool is gone.
 
-        The digest in etcd spares a new leader from sending the facts of all volumes. Only background work trusts it,
-        because the previous leader may have sent other facts just before it crashed.
+        With `trust_etcd`, the digest in the `HomeRecord` counts as proof that the facts are recorded. That spares a new
+        leader from sending all of them. Only background work may rely on it, because the previous leader may have sent
+        other facts just before it crashed.
         """
         context = self._context
         tables = self._tables
@@ -233,7 +235,7 @@ class FactRecorder:
             # Unchanged facts are sent again if a home has been deleted with its pool.
             if homes == home.copysets and digest == recorded_digest:
                 return True
-            if not (targets := self._choose(entry, homes, silent)):
+            if not (targets := self._homes.choose(entry, homes, silent)):
                 # No copyset is left to try, so the next attempt starts again with those that have failed.
                 silent.clear()
                 return False
@@ -244,8 +246,7 @@ class FactRecorder:
                 home = replace(home, copysets=homes, digest=b"")
                 await context.state.commit(home)
             # Versions start from the wall time in microseconds, so that they exceed those of metadata that was lost.
-            # `next_epoch(0)` is the wall time in seconds, and `floor` is the value from which the counter starts.
-            version = await context.state.reserve(VERSION, floor=context.next_epoch(0) * 1_000_000)
+            version = await context.state.reserve(VERSION, floor=context.wall_seconds() * 1_000_000)
             answers = await gather_all([self._send(key, volume, version, facts, timeout) for key in targets])
             silent.update(key for key, answered in zip(targets, answers, strict=True) if not answered)
             if not any(answers):
@@ -262,43 +263,6 @@ class FactRecorder:
             return True
         return False
 
-    def _choose(
-        self, entry: EntryRecord, homes: tuple[CopysetKey, ...], silent: Collection[CopysetKey]
-    ) -> list[CopysetKey]:
-        """Return the copysets to send to: the homes that are available, or new ones that share the fewest disks."""
-        tables = self._tables
-        chosen = [key for key in homes if key not in silent and self._is_available(key)][:COPIES]
-        # A skipped home may have newer facts than the MDS, with snapshots that the MDS does not know. Facts that are
-        # sent now would get a higher version and replace them. So send only if no home can have been skipped. A skipped
-        # one either has no copyset record, which makes `homes` too short, or is not available.
-        if entry.id in tables.homes and restore_findings.has_skipped(tables):
-            is_complete = len(homes) >= max(COPIES, len(tables.homes[entry.id].copysets))
-            return chosen if is_complete and all(map(self._is_available, homes)) else []
-        # Homes are added only while the volume has too few, or if none of them answers.
-        if (chosen and len(homes) >= COPIES) or len(homes) >= _MAX_HOMES:
-            return chosen
-        keys = list(tables.pool_copysets.get(self._pools.require_pool(entry.pool).id, ()))
-        # Only a window of a large pool is examined. In a small one, the volume's ID spreads the homes evenly.
-        start = self._context.rng.randrange(len(keys)) if len(keys) > _CANDIDATES else entry.id
-        examined = (keys[(start + step) % len(keys)] for step in range(min(len(keys), _CANDIDATES)))
-        candidates = [key for key in examined if key not in homes and self._is_available(key)]
-        while candidates and len(chosen) < COPIES:
-            disks = {member for key in chosen for member in tables.copysets[key].members}
-            chosen.append(min(candidates, key=lambda key: len(disks.intersection(tables.copysets[key].members))))
-            candidates.remove(chosen[-1])
-        return chosen
-
-    def _is_available(self, key: CopysetKey) -> bool:
-        """Return whether a copyset can commit.
-
-        Its leader's heartbeat has then been accepted, which includes a check that etcd is not older than what that
-        chunkserver has seen. An MDS with outdated metadata must not overwrite newer facts.
-        """
-        record = self._tables.copysets.get(key)
-        if record is None or self._context.is_lost_local(key):
-            return False
-        return self._context.monitor.is_available(record, self._context.clock.monotonic())
-
     @asynccontextmanager
     async def removal(self, volume: int, timeout: float) -> AsyncIterator[None]:
         """Delete the copies of a volume's metadata from the copysets, and block new ones while the caller deletes it.
@@ -308,7 +272,7 @@ class FactRecorder:
         from that copy.
         """
         async with self._locks.hold(volume):
-            is_done = await self._delete_facts(volume, timeout)
+            is_done = await self._homes.delete_facts(volume, timeout)
             yield
             self._recorded.pop(volume, None)
             if not is_done:
@@ -316,19 +280,5 @@ class FactRecorder:
 
     async def _finish_removal(self, volume: int) -> None:
         # A volume that has an entry is in use, so its facts must stay.
-        if volume in self._tables.entries or await self._delete_facts(volume, _TIMEOUT_SECONDS):
+        if volume in self._tables.entries or await self._homes.delete_facts(volume, _TIMEOUT_SECONDS):
             self._removed.discard(volume)
-
-    async def _delete_facts(self, volume: int, timeout: float) -> bool:
-        """Delete a volume's facts from the homes that are available, and return whether no home is left."""
-        if (home := self._tables.homes.get(volume)) is None:
-            return True
-        available = [key for key in home.copysets if self._is_available(key)]
-        # Even with an empty list of chunks, this makes a copyset drop the facts and mark the volume as deleted.
-        await gather_all([self._caller.delete(volume, key, [], timeout) for key in available])
-        left = tuple(key for key in home.copysets if key in self._tables.copysets and key not in available)
-        if not left:
-            await self._context.state.commit(delete=[home])
-        elif left != home.copysets:
-            await self._context.state.commit(replace(home, copysets=left))
-        return not left

@@ -1,21 +1,23 @@
 """The rules for shared volumes, which are attached to several nodes. This module performs no I/O.
 
-All nodes may read, but a shared volume has at most one writer like any other volume: its owner, which is the machine
-`hosts[0]` on the node `holder`. Every change of the owner or of the attachments starts a new epoch. An epoch
-therefore stands for one owner and one set of attachments, and fencing it ends all access that was based on them.
+All nodes may read, but only the *owner* may write. It is one machine: `holder` names its node, and `hosts` has its
+machine ID. A node *acquires* the volume to become the owner. With *explicit* ownership, it must be told to do so before
+it writes. With *automatic* ownership, a write does that.
 
-A node *acquires* the volume to become its owner. With *explicit* write ownership, it must be told to do so before it
-writes. With *automatic* ownership, a write does that.
+The volume's *epoch* is a number in every access token, by which the copysets reject (*fence*) outdated clients. Every
+change of the owner or of the attachments starts a new one. Each attachment is identified by the epoch at which it
+began. For example:
 
-An attachment is identified by the epoch at which it began (`SharedAttachment.epoch`). To open the volume, a node looks
-it up, checks that this attachment still exists, and presents the volume's current epoch. From its first open on, the
-attachment is *opened*.
+    Event                Epoch  Attachments     Owner
+    Node a is attached   5      a: 5            none
+    Node b is attached   6      a: 5, b: 6      none
+    a acquires it        7      a: 5, b: 6      a
+    a is lost            8      a: 8, b: 6      none
 
-Every new epoch resets `generation`, which counts the opens for writing within an epoch. It also clears `attach_epoch`,
-with which an unshared volume accepts older epochs.
+After each change, a node checks that its own attachment still exists, and opens the volume again with the new epoch.
+In the last row, the device on node a finds that attachment 5 is gone, and so cannot continue.
 
-The functions return the changed volume, or the same object if there is nothing to do. `epoch` is the next epoch, and
-`where` is the volume's path.
+The functions return the changed volume, or the same object if there is nothing to do. `where` is the volume's path.
 """
 
 from __future__ import annotations
@@ -65,13 +67,13 @@ def with_attachment(entry: EntryRecord, node: str, wanted: SharedAttachment, whe
     return entry
 
 
-def without_attachment(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
+def without_attachment(entry: EntryRecord, node: str, next_epoch: int) -> EntryRecord:
     """Detach the volume from `node`, or from all nodes if that is empty."""
-    left = {name: each for name, each in entry.shared.items() if node not in ("", name)}
-    return entry if left == entry.shared else _with_attachments(entry, left, epoch)
+    remaining = {name: each for name, each in entry.shared.items() if name != node} if node else {}
+    return entry if remaining == entry.shared else _with_attachments(entry, remaining, next_epoch)
 
 
-def with_fenced_node(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
+def with_fenced_node(entry: EntryRecord, node: str, next_epoch: int) -> EntryRecord:
     """Replace a lost node's attachment with a new one, so that its device can neither read nor acquire the volume."""
     present = entry.shared[node]
     # The node has not used this attachment, so there is nothing to fence. This also makes a repeated call harmless.
@@ -79,8 +81,8 @@ def with_fenced_node(entry: EntryRecord, node: str, epoch: int) -> EntryRecord:
         return entry
     # Detaching starts the new epoch and ends the node's ownership. The volume stays attached for the node's return,
     # but the lost device knows only the old attachment's epoch.
-    entry = without_attachment(entry, node, epoch)
-    return replace(entry, shared={**entry.shared, node: replace(present, epoch=epoch, opened=False)})
+    entry = without_attachment(entry, node, next_epoch)
+    return replace(entry, shared={**entry.shared, node: replace(present, epoch=next_epoch, opened=False)})
 
 
 def with_opened(entry: EntryRecord, node: str) -> EntryRecord:
@@ -91,7 +93,7 @@ def with_opened(entry: EntryRecord, node: str) -> EntryRecord:
     return replace(entry, shared={**entry.shared, node: replace(present, opened=True)})
 
 
-def with_owner(entry: EntryRecord, node: str, host: str, epoch: int, where: str) -> EntryRecord:
+def with_owner(entry: EntryRecord, node: str, host: str, next_epoch: int, where: str) -> EntryRecord:
     """Make the machine `host` on `node` the owner. Raise PermissionDenied unless the node is attached for writing."""
     if not host:
         raise InvalidArgument("cannot acquire the volume: the request has no machine ID", where=where)
@@ -102,9 +104,8 @@ def with_owner(entry: EntryRecord, node: str, host: str, epoch: int, where: str)
             todo="Attach it to that node as a shared, writable volume",
         )
     # Even a request of the current owner starts an epoch, which invalidates the delayed requests of other nodes.
-    return replace(
-        with_opened(entry, node), holder=NodeHolder(node), hosts=(host,), epoch=epoch, generation=0, attach_epoch=0
-    )
+    entry = replace(with_opened(entry, node), holder=NodeHolder(node), hosts=(host,))
+    return _with_new_epoch(entry, next_epoch)
 
 
 def is_owner(entry: EntryRecord, node: str, host: str) -> bool:
@@ -112,7 +113,13 @@ def is_owner(entry: EntryRecord, node: str, host: str) -> bool:
     return entry.holder == NodeHolder(node) and entry.hosts == (host,)
 
 
-def _with_attachments(entry: EntryRecord, shared: dict[str, SharedAttachment], epoch: int) -> EntryRecord:
+def _with_attachments(entry: EntryRecord, shared: dict[str, SharedAttachment], next_epoch: int) -> EntryRecord:
+    """Replace all attachments. An owner whose node is not among the new ones loses its ownership."""
     if get_node_name(entry.holder) not in shared:
         entry = replace(entry, holder=None, hosts=())
-    return replace(entry, shared=shared, epoch=epoch, generation=0, attach_epoch=0)
+    return _with_new_epoch(replace(entry, shared=shared), next_epoch)
+
+
+def _with_new_epoch(entry: EntryRecord, next_epoch: int) -> EntryRecord:
+    """Start an epoch that has had no writer yet (`generation`), and accept no older one (`attach_epoch`)."""
+    return replace(entry, epoch=next_epoch, generation=0, attach_epoch=0)

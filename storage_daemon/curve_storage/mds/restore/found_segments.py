@@ -1,0 +1,69 @@
+"""Rebuild the record of a segment from what the copysets report during a metadata restore. This module performs no I/O.
+
+A segment has 64 chunks, which are spread over copysets. Each copyset reports its *part*: a bitmap of the chunks that it
+has allocated. If a restore goes on without a copyset that does not answer (*skips* it), that copyset's chunks can be
+allocated again elsewhere. The new chunks then have a higher *generation*, and supersede the old ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from curve_storage.mds.state.records import (
+    SegmentRecord,
+    pack_ids,
+)
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.units import CHUNKS_PER_SEGMENT
+from curve_storage.wire.inventory import SegmentPart
+
+
+class FoundSegment(NamedTuple):
+    """A segment that the copysets have, and of which the backup has no trusted record.
+
+    Attributes:
+        record: Its record. A chunk that was not found is placed in one of the copysets of the other chunks.
+        has_all_chunks: Every chunk was found.
+        has_duplicates: Some chunk is in two copysets.
+        was_reallocated: Some chunk has a generation.
+    """
+
+    record: SegmentRecord
+    has_all_chunks: bool
+    has_duplicates: bool
+    was_reallocated: bool
+
+
+def rebuild(volume: int, first_chunk: int, parts: Mapping[CopysetKey, SegmentPart], *, born: int) -> FoundSegment:
+    """Return the segment that consists of `parts`. Snapshots with a number below `born` do not include it."""
+    places = _locate(parts)
+    substitute = min(places.values())
+    pool, _ = substitute
+    keys = (places.get(position, substitute) for position in range(CHUNKS_PER_SEGMENT))
+    record = SegmentRecord(
+        volume=volume,
+        index=chunk_ids.index_of(first_chunk),
+        pool=pool,
+        first_chunk=first_chunk,
+        copysets=pack_ids([copyset for _pool, copyset in keys]),
+        born=born,
+    )
+    return FoundSegment(
+        record,
+        has_all_chunks=len(places) == CHUNKS_PER_SEGMENT,
+        has_duplicates=sum(each.allocated.bit_count() for each in parts.values()) > len(places),
+        was_reallocated=any(each.generations for each in parts.values()),
+    )
+
+
+def _locate(parts: Mapping[CopysetKey, SegmentPart]) -> dict[int, CopysetKey]:
+    """Return the copyset in which each allocated chunk of a segment has its highest generation, by its position."""
+    claims = []
+    for key, part in parts.items():
+        generations = dict(part.generations)
+        positions = (position for position in range(CHUNKS_PER_SEGMENT) if part.allocated >> position & 1)
+        claims += [(generations.get(position, 0), position, key) for position in positions]
+    # The claims are sorted by generation, so the highest one for each position comes last and remains.
+    return {position: key for _, position, key in sorted(claims)}
