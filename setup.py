@@ -23,9 +23,10 @@ from setuptools.command.build_py import build_py
 HOT = {
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_server volume_file",
-    "block.chunkserver": "service statistics ticket_revocations ticket_service",
-    "block.chunkserver.copyset": "allocations chunk_directory commands layer_stack layer_table state_machine"
-    " writer_table",
+    "block.chunkserver": "handler_context read_handlers service statistics ticket_revocations ticket_service"
+    " write_handlers",
+    "block.chunkserver.copyset": "allocations chunk_directory commands layer_stack layer_table missing_data"
+    " replica_files replicated_state state_machine writer_table",
     "block.chunkserver.disk": "block_bitmap chunk_file crc_combine",
     "block.chunkserver.integrity": "layered_read verified_read",
     "block.client": "batching data_path range_lock segment_map split throttle volume",
@@ -45,7 +46,7 @@ HOT = {
     "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled leases preallocation"
     " slices zeroing",
     "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges recent_listings replies",
-    "fuse": "abi buffers dispatch request session statistics",
+    "fuse": "abi buffers dispatch old_kernels replies request session statistics",
     "model": "cluster_clock",
     "objectstore": "direct_reader",
     "replica_server": "cluster_token",

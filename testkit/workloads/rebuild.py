@@ -14,7 +14,8 @@ from pathlib import Path
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
-from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
+from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
+from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import create_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE

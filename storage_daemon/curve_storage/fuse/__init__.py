@@ -9,7 +9,9 @@ after a crash or an upgrade, and ask the kernel to resend the requests that were
 - `buffers`: preallocated memory for incoming requests.
 - `ops`, `request`: the interface that a file system implements.
 - `dispatch`: decoding of requests and encoding of replies.
-- `session`: the read loop, replies, notifications and takeover.
+- `session`: the read loop and takeover.
+- `replies`, `notifications`: what is written to the kernel.
+- `old_kernels`: takeover on kernels that cannot resend requests.
 - `threads`: the scheduling state of the threads that send requests.
 - `statistics`, `summary`: request counters and latencies, and the copies of them that are reported.
 """

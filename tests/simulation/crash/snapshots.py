@@ -12,13 +12,14 @@ from typing import Any
 
 from crc32c import crc32c
 
+from curve_storage.block.chunkserver.changed_blocks import chunk_changes
 from curve_storage.block.chunkserver.copyset import layer_commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, is_layer
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import to_mask
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
-from curve_storage.block.chunkserver.snapshot_service import chunk_changes, survey
+from curve_storage.block.chunkserver.snapshot_service import survey
 from curve_storage.block.chunkserver.space.compaction import read_move
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, RetireRequest, VolumeRequest

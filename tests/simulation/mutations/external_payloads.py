@@ -9,7 +9,8 @@ import pytest
 from curve_storage.block.chunkserver.copyset import external_payloads
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
-from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink
+from curve_storage.block.chunkserver.copyset.raft_snapshot_space import ReceiverSpace
+from curve_storage.block.chunkserver.copyset.replicated_state import ReplicatedState
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk import payload_write
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
@@ -69,15 +70,17 @@ def blocks_of_truncated_entries_are_reused(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The file of a refused write is recycled before a checkpoint has passed its entry", PAYLOADS)
 def files_of_refused_writes_are_recycled(patch: pytest.MonkeyPatch) -> None:
-    original = Copyset._mutate
+    original = ReplicatedState._mutate
 
-    def mutate(self: Copyset, index: int, term: int, header: bytes, meta: Any, payload: Any) -> Any:
-        result = original(self, index, term, header, meta, payload)
-        if self.payloads.checksums(meta.chunk, index, term):
-            self.payloads.on_applied(meta.chunk, index, term)
+    def mutate(
+        self: ReplicatedState, files: Copyset, index: int, term: int, header: bytes, meta: Any, payload: Any
+    ) -> Any:
+        result = original(self, files, index, term, header, meta, payload)
+        if files.payloads.checksums(meta.chunk, index, term):
+            files.payloads.on_applied(meta.chunk, index, term)
         return result
 
-    patch.setattr(Copyset, "_mutate", mutate)
+    patch.setattr(ReplicatedState, "_mutate", mutate)
 
 
 @mutation("A restart recycles the files that are newer than the checkpoint, with their external payloads", PAYLOADS)
@@ -101,17 +104,17 @@ def emptied_chunks_lose_their_payloads(patch: pytest.MonkeyPatch) -> None:
     original = ChunkDirectory.delete
 
     def delete(self: ChunkDirectory, chunks: Any) -> None:
-        held = self.held
-        self.held = set()
+        pinned = self.pinned
+        self.pinned = set()
         original(self, chunks)
-        self.held = held
+        self.pinned = pinned
 
     patch.setattr(ChunkDirectory, "delete", delete)
 
 
 @mutation("A Raft snapshot replaces a file with an unapplied external payload early", PAYLOAD_SCENARIOS, "replaced")
 def snapshots_replace_payload_files(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(CopysetSink, "_can_replace_early", lambda self, chunk: not self._copyset.chunks.lacks_file(chunk))
+    patch.setattr(ReceiverSpace, "_can_replace_early", lambda self, chunk: not self._copyset.chunks.lacks_file(chunk))
 
 
 @mutation("A chunk takes external payloads while a checkpoint has deferred writes to it", PAYLOAD_SCENARIOS, "deferred")

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset.layer_moves import Move
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, LayerStack
-from curve_storage.block.chunkserver.copyset.layer_table import LayerTable, Move
+from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.integrity.repair import Repairer
 from tests.simulation.mutations.registry import LAYERS, SNAPSHOTS, mutation

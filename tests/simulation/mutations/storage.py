@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import raft_snapshot, state_machine
+from curve_storage.block.chunkserver.copyset import raft_snapshot_sink, raft_snapshot_space, state_machine
 from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, ChangeIndex
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
@@ -93,9 +93,9 @@ def changed_blocks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The chunks that a member keeps are not synced before a Raft snapshot replaces its log", COPYSET)
 def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
-    original = raft_snapshot.CopysetSink.commit
+    original = raft_snapshot_sink.CopysetSink.commit
 
-    async def commit(self: raft_snapshot.CopysetSink, index: int) -> None:
+    async def commit(self: raft_snapshot_sink.CopysetSink, index: int) -> None:
         async def nothing() -> None: ...
 
         self._copyset.checkpoint = self._copyset.save_chunks = nothing
@@ -104,7 +104,7 @@ def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
         finally:
             del self._copyset.checkpoint, self._copyset.save_chunks
 
-    patch.setattr(raft_snapshot.CopysetSink, "commit", commit)
+    patch.setattr(raft_snapshot_sink.CopysetSink, "commit", commit)
 
 
 @mutation("The log is written but not synced before the acknowledgement", COPYSET)
@@ -153,14 +153,14 @@ def replaced_files_without_a_sync_of_the_directory(patch: pytest.MonkeyPatch) ->
 
 @mutation("The parent directory is not synced after a snapshot took a replica's place", COPYSET)
 def installed_snapshots_without_a_sync_of_the_directory(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(raft_snapshot, "fsync_directory", lambda path: None)
+    patch.setattr(raft_snapshot_space, "fsync_directory", lambda path: None)
     patch.setattr(snapshot_install, "fsync_directory", lambda path: None)
 
 
 @mutation("A snapshot's chunk files are not synced before it takes the replica's place", COPYSET)
 def installed_snapshots_without_a_sync_of_their_files(patch: pytest.MonkeyPatch) -> None:
-    original = raft_snapshot.make_ready
-    patch.setattr(raft_snapshot, "make_ready", lambda target, handles, files: original(target, [], files))
+    original = raft_snapshot_sink.make_ready
+    patch.setattr(raft_snapshot_sink, "make_ready", lambda target, handles, files: original(target, [], files))
 
 
 @mutation("A checkpoint's file is overwritten in place", COPYSET)

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from curve_storage.block.chunkserver import ticket_revocations
-from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.block.chunkserver.read_handlers import ReadHandlers
 from curve_storage.errors import InvalidArgument, NotLeader, Overloaded, PermissionDenied, Unavailable
 from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.client.data.object_io import encode_object
@@ -217,10 +217,10 @@ async def flood(kind: MessageType, monkeypatch: pytest.MonkeyPatch, scenario: Sc
             assert len((await read()).payload) == FLOOD_SIZE
         with pytest.MonkeyPatch.context() as patch:
             if case != "cached":
-                patch.setattr(ChunkService, "read_without_waiting", lambda *_: None)
-                patch.setattr(ChunkService, "_read_into", lambda *_: False)
+                patch.setattr(ReadHandlers, "read_without_waiting", lambda *_: None)
+                patch.setattr(ReadHandlers, "_read_into", lambda *_: False)
             if case == "failing":
-                patch.setattr(ChunkService, "read_range", failing_read)
+                patch.setattr(ReadHandlers, "read_range", failing_read)
             results = await asyncio.gather(*[read() for _ in range(count)], return_exceptions=True)
         assert 0 < sum(isinstance(each, Overloaded) for each in results) < count, case
     await read()
@@ -284,7 +284,7 @@ async def reused_blocks(scenario: Scenario) -> None:
 
         # The blocks are reused while a read waits for the disk.
         part = await new_ticket()
-        read_range = ChunkService.read_range
+        read_range = ReadHandlers.read_range
         is_waiting = [True]
 
         async def slow_read(*arguments: Any) -> Any:
@@ -292,8 +292,8 @@ async def reused_blocks(scenario: Scenario) -> None:
                 await asyncio.sleep(0.1)
             return await read_range(*arguments)
 
-        patch.setattr(ChunkService, "read_without_waiting", lambda *_: None)
-        patch.setattr(ChunkService, "read_range", slow_read)
+        patch.setattr(ReadHandlers, "read_without_waiting", lambda *_: None)
+        patch.setattr(ReadHandlers, "read_range", slow_read)
         reading = asyncio.ensure_future(mount.use(part))
         await asyncio.sleep(1)
         await reuse_blocks(mount, other, part)

@@ -350,7 +350,7 @@ def test_snapshot_for_a_full_disk_does_not_replace_a_file_with_an_unapplied_payl
             await sink.piece(piece)
         follower.write(3, 3, commit=False)
         assert follower.member.placed == 1
-        await sink._replace_early()
+        await sink._space.replace_early()
         await follower.crash()
 
     on_one_replica(scenario)

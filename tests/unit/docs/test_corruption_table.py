@@ -25,6 +25,7 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/replica_server/disk/metadata_version.py": {"`metadata.json`"},
     "curve_storage/replica_server/disk/failure_record.py": {"`failure.json`"},
     "curve_storage/block/chunkserver/disk/file_pool.py": {"Preallocated chunk file"},
+    "curve_storage/block/chunkserver/disk/free_files.py": {"Preallocated chunk file"},
     "curve_storage/replica_server/snapshot_install.py": {"Replica that is being received"},
     "curve_storage/consensus/wal/disk.py": {"WAL record, hard state and segment header", "Free WAL segment"},
     "curve_storage/consensus/host/incarnation.py": {"`incarnation`"},
@@ -45,6 +46,7 @@ WRITERS: dict[str, set[str]] = {
     "curve_operator/disk_setup/main.py": {"Disk marker `.curve-cluster`"},
 }
 NOTHING_TO_LOSE = {
+    "curve_storage/block/chunkserver/disk/free_space.py": "a file that only occupies space",
     "curve_storage/block/chunkserver/disk/pool_size.py": "a damaged size is calculated again, and keeps every file",
     "curve_storage/mds/state/standby.py": "a random marker; a damaged one makes the standby load the records again",
     "curve_storage/fs/client/handles.py": "which files are open, as long as they are",

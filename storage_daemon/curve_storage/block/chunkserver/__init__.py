@@ -8,7 +8,8 @@ files durable. Every 4 KiB block has a checksum, and a block that fails verifica
 - `copyset`: the replicated state machine, its checkpoints and its Raft snapshots.
 - `integrity`: verified reads, repair and scrubbing.
 - `space`: what happens when this disk or a peer's disk is full, and how the space of snapshots is reclaimed.
-- `service`, `snapshot_service`, `messages`: the data-plane request handlers.
+- `service`, `read_handlers`, `write_handlers`, `handler_context`, `messages`: the data-plane request handlers.
+- `snapshot_service`, `changed_blocks`: the requests for snapshots, clones and incremental backups.
 - `ticket_service`, `ticket_revocations`: the direct reads of file system mounts.
 - `store`, `statistics`, `metrics`, `inventory`: what the chunkserver reports to the MDS and to Prometheus.
 - `file_report`: decodes a file for `curve chunk show`.

@@ -17,7 +17,8 @@ from collections.abc import Callable
 from curve_storage.block.chunkserver import inventory
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
-from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
+from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
+from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -120,7 +121,7 @@ class ChunkServer:
         config = self.config
         daemon = self.daemon
         await daemon.replay(self.copysets)
-        self.service.loading = False
+        self.service.context.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
         store = ChunkStore(
             self.copysets, self.pool, self.disk, self.statistics, daemon.clock, self.repairer.damaged_volumes

@@ -18,8 +18,8 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
     """List a copyset's volumes, keys, chunks and fences for an MDS restored from a backup, without disk I/O."""
     layers = copyset.layers
     inventory = Inventory(
-        facts=dict(copyset.facts),
-        key_records=dict(copyset.key_records),
+        facts=dict(copyset.state.facts),
+        key_records=dict(copyset.state.key_records),
         fences=copyset.writers.dump()["fences"],
         cuts={volume: (cuts.version, cuts.confirmed_sn) for volume, cuts in layers.volumes.items()},
     )

@@ -1,21 +1,17 @@
-"""Handle the data-plane requests for snapshots and clones (`wire.snapshots`), and for the facts and keys of volumes.
+"""Handle the requests of the MDS for snapshots and clones, at the copyset's leader.
 
-Most requests come from the MDS and are simply proposed to Raft; `copyset.layer_commands` applies them. A *cut* takes or
-deletes snapshots of a volume. The *facts* of a volume are a copy of its description, for a restore of the metadata.
+Most are checked and then proposed to Raft unchanged:
 
-Snapshots are identified by numbers. A volume's *sequence number* (`sn`) is greater than those of all its existing
-(`live`) snapshots. The blocks of a chunk that are written after a snapshot go to a new file, a *layer*, whose *birth*
-is the sequence number at that time. A chunk's layers form its *stack*, and the stack of a cloned chunk also names its
-*origin*, from which it reads all other blocks. Sets of blocks are integers with one bit for each block.
+- CUT takes and deletes the snapshots of a volume, and RELEASE lets its writes continue after a group snapshot.
+- CLONE creates chunks that read from a snapshot, and FLATTEN gives them their own copy of the data.
+- RETIRE frees the current data of chunks after a rollback or a purge.
+- FACTS and KEY_RECORDS store a volume's description and its wrapped key, for a restore of the metadata.
 
-A cut lists all snapshots that should exist, and takes effect only if its `version` is the volume's highest yet. It can
-*hold* back the replies to the volume's writes, until RELEASE arrives or `hold_ms` have passed. This makes a group
-snapshot consistent: an application cannot issue a write that depends on one which the snapshots lack.
+LAYER_STATUS, USAGE and CHANGED_BLOCKS are queries. They begin with a *read barrier*, which waits until this replica has
+confirmed that it leads and has applied all committed entries.
 
-RETIRE frees the current data of chunks after a rollback or a purge, and leaves that of snapshots and clones.
-KEY_RECORDS stores copies of the wrapped data keys of volumes, also for a restore of the metadata.
-
-A *read barrier* waits until this replica has confirmed that it leads and has applied all committed entries.
+The blocks of a chunk that are written after a snapshot go to a new file, a *layer*. A chunk's layers form its *stack*,
+which for a cloned chunk also names its *origin*.
 """
 
 from __future__ import annotations
@@ -23,28 +19,25 @@ from __future__ import annotations
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TypeVar
 
 import msgspec
 
+from curve_storage.block.chunkserver.changed_blocks import list_changes
 from curve_storage.block.chunkserver.copyset import layer_commands
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.copyset.volume_cuts import snapshot_gone_error
-from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap
-from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, prefetch_bases
 from curve_storage.block.chunkserver.messages import decode
 from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.space import usage
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.errors import InvalidArgument
-from curve_storage.units import CHUNK_SIZE
 from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.snapshots import (
     ChangedBlocksRequest,
-    ChunkChanges,
     CloneRequest,
     CutRequest,
     LayerStatus,
@@ -89,7 +82,8 @@ class SnapshotService:
             (MessageType.USAGE, self._handler(VolumeRequest, self._usage)),
         ):
             server.handle(kind, handler, scope=CLUSTER_SCOPE)
-        server.handle(MessageType.CHANGED_BLOCKS, self._handler(ChangedBlocksRequest, self._changes), scope=SNAPSHOT)
+        changes = self._handler(ChangedBlocksRequest, partial(list_changes, self._chunks.context))
+        server.handle(MessageType.CHANGED_BLOCKS, changes, scope=SNAPSHOT)
 
     def _handler(
         self, kind: type[MetaT], work: Callable[[Copyset, MetaT], Awaitable[object]]
@@ -99,10 +93,10 @@ class SnapshotService:
         async def serve(request: Request, meta: MetaT) -> None:
             if isinstance(meta, ChangedBlocksRequest) and request.identity is not None:
                 request.identity.check_snapshot(meta.volume, meta.snapshot)
-            result = await work(self._chunks.leading_copyset(meta.group), meta)
+            result = await work(self._chunks.context.leading_copyset(meta.group), meta)
             request.reply(b"", b"" if result is None else msgspec.msgpack.encode(result))
 
-        return lambda request: self._chunks.spawn(request, serve(request, decode(kind, request.meta)))
+        return lambda request: self._chunks.context.spawn(request, serve(request, decode(kind, request.meta)))
 
     async def _propose(self, copyset: Copyset, command: layer_commands.Command) -> None:
         refusal = await self._host.propose(copyset.group, *layer_commands.encode(command))
@@ -110,23 +104,23 @@ class SnapshotService:
             raise refusal
 
     async def _cut(self, copyset: Copyset, meta: CutRequest) -> None:
-        """Propose a cut. After a volume's first one, also record which chunks were written before it."""
+        """Propose a cut. After a volume's first one, also record which chunks were written before it.
+
+        `meta.version` orders the volume's cuts, `meta.live` lists the numbers of the snapshots that should exist, and
+        `meta.sn` is the sequence number that writes must carry afterwards.
+        """
         if meta.version < 1 or meta.hold_ms < 0 or any(snapshot >= meta.sn for snapshot in meta.live):
             raise InvalidArgument(
                 "invalid cut: its version must be positive, its hold must not be negative, and its sequence number "
                 "must be greater than all its snapshots",
                 where=f"volume {meta.volume}",
             )
-        # Backups skip a chunk if the sequence number of its last change is the same as before. If the disks are
-        # reverted to an earlier state, that number can recur with other contents, and a backup would miss the change.
-        # Backups therefore also compare this random stamp. The leader chooses it, so that all replicas store the same
-        # one.
+        # The random stamp lets backups tell this cut from one with the same numbers, after the disks were reverted to
+        # an earlier state. The leader chooses it, so that all replicas store the same one.
         await self._propose(copyset, msgspec.structs.replace(meta, stamp=secrets.token_bytes(16)))
-        # A chunk that was written before the first snapshot has data to preserve, so its next write needs a layer. A
-        # chunk that was empty can take an ordinary file. The replicas must decide alike, but their files can differ, so
-        # the leader lists the written chunks for all of them.
-        cuts = copyset.layers.volumes.get(meta.volume)
-        if cuts is not None and cuts.older_chunks is None:
+        snapshots = copyset.layers.volumes.get(meta.volume)
+        needs_survey = snapshots is not None and snapshots.older_chunks is None
+        if needs_survey:
             await self._propose(copyset, survey(copyset, meta.volume))
 
     async def _clone(self, copyset: Copyset, meta: CloneRequest) -> None:
@@ -137,27 +131,26 @@ class SnapshotService:
             )
         await self._propose(copyset, meta)
 
-    async def _flatten(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
-        """Mark a clone's chunks for flattening unless they are marked already, and return the status before that.
-
-        Flattening copies the blocks that a clone reads from its origins, which makes it independent. In the Raft log, a
-        `VolumeRequest` is encoded as the command FLATTEN.
-        """
+    async def _flatten(self, copyset: Copyset, meta: layer_commands.FlattenRequest) -> LayerStatus:
+        """Mark a clone's chunks for flattening unless they are marked already, and return the status before that."""
         status = await self._status(copyset, meta)
         if any(stack.origin and not stack.origin.flatten for stack in copyset.layers.stacks_of(meta.volume)):
             await self._propose(copyset, meta)
         return status
 
     async def _status(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
-        """Return how many chunks of a volume still depend on a source, and the bytes in its layers by their birth."""
+        """Return how many chunks of a volume still depend on a source, and the bytes in its layers.
+
+        The bytes are grouped by `birth`, the volume's sequence number when the layer was created.
+        """
         await self._host.read_barrier(meta.group)
         stacks = copyset.layers.stacks_of(meta.volume)
         sizes = Counter[int]()
         for stack in stacks:
             for layer in stack.layers:
                 sizes[layer.birth] += layer.size
-        # The unary plus drops the entries of a Counter that are 0.
-        return LayerStatus(sum(stack.origin is not None for stack in stacks), dict(+sizes))
+        dependent_chunks = sum(stack.origin is not None for stack in stacks)
+        return LayerStatus(dependent_chunks, {birth: size for birth, size in sizes.items() if size})
 
     async def _usage(self, copyset: Copyset, meta: VolumeRequest) -> dict[int, VolumeUsage]:
         # The periodic request for all volumes (volume 0) takes no barrier, because that would wake every idle copyset.
@@ -166,56 +159,14 @@ class SnapshotService:
             await self._host.read_barrier(meta.group)
         return await usage.measure(copyset, meta.volume)
 
-    async def _changes(self, copyset: Copyset, meta: ChangedBlocksRequest) -> list[ChunkChanges]:
-        """Return how the requested chunks differ between a snapshot and an older one, the `base`, if that is given."""
-        if meta.base is not None and meta.base > meta.snapshot:
-            raise InvalidArgument(
-                f"cannot list changed blocks: the base {meta.base} is newer than the snapshot {meta.snapshot}",
-                where=f"volume {meta.volume}",
-                todo="Name the older snapshot as the base",
-            )
-        await self._host.read_barrier(meta.group)
-        changes = []
-        for chunk in meta.chunks:
-            # Read the headers of the chunk files ahead, so that `chunk_changes` does not block the event loop on them.
-            await prefetch_bases(copyset, locate(copyset, chunk, meta.volume, meta.snapshot, ALL_BLOCKS))
-            self._chunks.check_chunk(copyset, chunk, meta.volume)
-            # A chunk that is still being restored from a backup lacks blocks, which must not be reported as unwritten.
-            copyset.allocations.check_restored(chunk, 0, CHUNK_SIZE)
-            changes.append(chunk_changes(copyset, chunk, meta.volume, meta.base, meta.snapshot))
-        # Check last that both snapshots still exist. During the loop, a repair may have fetched blocks from a peer that
-        # had already deleted one of them, which would make the result wrong. The barrier reveals such a deletion.
-        await self._host.read_barrier(meta.group)
-        for snapshot in (meta.base, meta.snapshot):
-            if snapshot is not None and not copyset.layers.has_view(meta.volume, snapshot):
-                raise snapshot_gone_error(meta.volume, snapshot)
-        return changes
-
 
 def survey(copyset: Copyset, volume: int) -> layer_commands.Survey:
     """Build the Raft command that lists the chunks which a volume may have written before its first snapshot.
 
-    The copyset's `LayerTable` must already track the volume's changes.
+    Such a chunk has data to preserve, so its next write needs a layer, whereas an empty one can take an ordinary file.
+    The replicas must decide alike, but their files can differ, so the leader's list counts for all of them.
     """
     # Include the chunks whose writes still wait in memory for disk space, and those whose owner is unknown.
     owner_of = copyset.allocations.volumes.get
     files = {file for file in (*copyset.chunks.ids(), *copyset.deferred.chunks()) if owner_of(file, volume) == volume}
     return layer_commands.Survey(volume, sorted(file for file in files if not is_layer(file)))
-
-
-def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, snapshot: int) -> ChunkChanges:
-    """Describe a chunk in a snapshot and how it differs from `base`. Raise SnapshotGone if either was deleted."""
-    changed = allocated = allocated_blocks(copyset, locate(copyset, chunk, volume, snapshot, ALL_BLOCKS))
-    stack = copyset.layers.stack(chunk, volume)
-    if base is not None:
-        # Only a block with data in one of the two snapshots can differ.
-        changed |= allocated_blocks(copyset, locate(copyset, chunk, volume, base, ALL_BLOCKS))
-        # Normally the block must also be in a layer that was born between them. The exception is a chunk that became a
-        # clone after `base`, as in a rollback: that replaces its contents without any layer.
-        if stack.origin is None or stack.origin.sn <= base:
-            changed &= stack.owned_between(base, snapshot)
-    # Backups identify the contents by these two values. If the chunk last changed at the sequence number 6, `version`
-    # is 6 (it is unrelated to the version of a cut). `stamp` is from the first cut that raised the number above 6.
-    version = stack.version(snapshot)
-    stamp = copyset.layers.volumes[volume].stamp_of(version)
-    return ChunkChanges(chunk, version, to_bitmap(changed), to_bitmap(allocated), stamp)

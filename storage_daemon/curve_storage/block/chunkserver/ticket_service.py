@@ -77,27 +77,27 @@ class TicketService:
         Raises PermissionDenied if the ticket is forged, expired or revoked, or does not cover the range.
         """
         read = self._authorize(request)
-        copyset = self._chunks.leading_copyset(read.ticket.group)
+        copyset = self._chunks.context.leading_copyset(read.ticket.group)
         request.reserve_reply(read.meta.length)
         if self._is_up_to_date(copyset):
             self._check_not_revoked(copyset, read.ticket)
-            data = self._chunks.read_without_waiting(copyset, read.meta)
+            data = self._chunks.reads.read_without_waiting(copyset, read.meta)
             if data is not None:
                 self._reply(request, copyset, read, data)
                 return
-        self._chunks.spawn(request, self._read_slow_path(request, copyset, read))
+        self._chunks.context.spawn(request, self._read_slow_path(request, copyset, read))
 
     async def _read_slow_path(self, request: Request, copyset: Copyset, read: _Read) -> None:
         meta = read.meta
         if not self._is_up_to_date(copyset):
             await self._host.read_barrier(meta.group)
-        data = await self._chunks.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
+        data = await self._chunks.reads.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
         # The range may have been discarded and reused during the read, so revocation is checked afterwards. A read also
         # repairs corrupt blocks from other replicas. If one of those leads by now, the repair may have fetched data
         # written after a discard that this replica does not know of. It must therefore prove again that it leads.
         if not self._is_up_to_date(copyset):
             await self._host.read_barrier(meta.group)
-        if self._chunks.leading_copyset(meta.group) is not copyset or copyset.applied_term != copyset.term:
+        if self._chunks.context.leading_copyset(meta.group) is not copyset or copyset.applied_term != copyset.term:
             raise Unavailable(
                 "read failed: the copyset's leader has changed", where=f"chunk {meta.chunk}", todo="Retry"
             )

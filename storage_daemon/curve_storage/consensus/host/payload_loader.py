@@ -68,7 +68,8 @@ class PayloadLoader:
             else:
                 send_now.append(message)
         if not queues:
-            # Nothing is waiting, so the engine may bypass this method until it reads another external entry.
+            # This method is called only while `has_read_external` is set. The log sets it again when it reads another
+            # external entry from the WAL.
             del self._queues[group]
             group.log.has_read_external = False
         return send_now
@@ -101,11 +102,12 @@ class PayloadLoader:
         store = group.payloads
         loaded = []
         for entry in message.entries or ():
-            # A group with external entries lacks a store only if its state machine is the placeholder for state that
-            # needs a newer version (see `version_halt`). Those entries stay external, so the message is dropped below.
-            if entry.kind != EXTERNAL or store is None:
+            if entry.kind != EXTERNAL:
                 loaded.append(entry)
                 continue
+            if store is None:
+                # The replica's state needs a newer version, so this one cannot load the payload.
+                return False
             async with self._slots:
                 if not self._leads(group, message.term):
                     return False
@@ -115,8 +117,8 @@ class PayloadLoader:
             loaded.append(LogEntry(entry.index, entry.term, COMMAND, header, payload))
         message.entries = loaded
         # Check the leadership again: a new leader may have truncated the entries during the read, and their place on
-        # the disk may hold other data by now. An entry that is still external is useless to another member.
-        return self._leads(group, message.term) and not _has_external_entries(message)
+        # the disk may hold other data by now.
+        return self._leads(group, message.term)
 
     def _leads(self, group: Group, term: int) -> bool:
         """Return whether this replica still exists and is the leader of `term`. Either can change at any `await`."""
@@ -125,44 +127,53 @@ class PayloadLoader:
     async def _check_superseded(
         self, group: Group, store: PayloadStore, entry: LogEntry, missing_parts: int, term: int
     ) -> None:
-        """Check that an entry may be sent although parts of its payload are missing, and raise Corruption if not.
+        """Raise Corruption if an entry lacks parts of its payload, and this may be its only copy.
 
-        `missing_parts` is a bit mask. The loss is harmless in two cases:
+        The leader must not commit a write that nobody can read. It may send the entry nevertheless in two cases:
 
-        - The entry has been applied. It is then committed, so another member has it too. The follower marks the missing
-          parts as bad. Unless a later entry replaces them, it fetches them from a peer, as it does any corrupt block.
-        - Later entries in the log overwrite or delete all missing parts. An entry destroys a payload only when it is
-          applied, so they were applied before a restart, which has set the applied index back to the checkpoint. They
-          are therefore committed and cannot be truncated, although the leader does not know that yet.
+        - The entry has been applied. It is then committed, so another member has it too.
+        - Later entries in the log replace all missing parts. Suppose that entry 10 wrote a block, entry 11 overwrote
+          it, and a restart has set the applied index back to 5. Entry 10 now looks unapplied, and its payload is gone.
+          But only applying entry 11 can have destroyed it, so both are committed.
 
-        The second case cannot be told from disk damage to parts that an uncommitted entry happens to overwrite. If that
+        Disk damage passes for the second case if an uncommitted entry happens to overwrite the same parts. If that
         entry is truncated, the parts stay bad on the follower, which never serves wrong data for them.
 
-        In any other case this may be the only copy, and the leader must not commit a write that nobody can read.
+        Args:
+            missing_parts: A bit mask of the parts that are gone.
         """
-        # Scan the rest of the log, 1 MiB at a time, and clear the bit of each part that a later entry accounts for.
+        unexplained = missing_parts
         next_index = entry.index + 1
-        while missing_parts:
+        while unexplained:
             # The replica's state can have changed during the previous read.
             raft = group.raft
-            # If it no longer leads, the caller drops the message, so there is nothing to check.
-            if raft is None or not self._leads(group, term) or raft.log.applied >= entry.index:
+            if raft is None or not self._leads(group, term):
+                # The caller drops the message.
+                return
+            if raft.log.applied >= entry.index:
                 return
             if next_index > raft.log.persisted:
                 raise Corruption(
                     f"the external payload of entry {entry.index} of group {group.id} is damaged",
                     todo="The replica must be rebuilt from its peers",
                 )
-            try:
-                later_entries = await self._host.in_background(group.log.reader(next_index, raft.log.persisted, MiB))
-            except Corruption:
-                # The read also fails if a new leader has truncated the entries, or a checkpoint has discarded them.
-                if self._leads(group, term) and next_index > group.log.base_index:
-                    raise
+            later_entries = await self._read_log(group, term, first=next_index, last=raft.log.persisted)
+            if later_entries is None:
                 return
             for later in later_entries:
-                missing_parts &= ~store.may_destroy(later, entry)
+                unexplained &= ~store.may_destroy(later, entry)
             next_index += len(later_entries)
+
+    async def _read_log(self, group: Group, term: int, *, first: int, last: int) -> list[LogEntry] | None:
+        """Read about 1 MiB of entries. Return None if they were removed meanwhile, which makes the check needless."""
+        try:
+            entries: list[LogEntry] = await self._host.in_background(group.log.reader(first, last, MiB))
+        except Corruption:
+            # A new leader may have truncated the entries, or a checkpoint may have discarded them as applied.
+            if not self._leads(group, term) or first <= group.log.base_index:
+                return None
+            raise
+        return entries
 
 
 def _has_external_entries(message: Message) -> bool:

@@ -18,7 +18,8 @@ from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import checkpoint, commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
-from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
+from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
+from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets, create_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -161,14 +162,14 @@ class Disk:
 
     def open(self) -> None:
         self.pool = ChunkPool(self.root / "pool", self.config, self.failures.append)
-        keep_margin = self.pool._check_margin
+        keep_margin = self.pool._space.check_margin
 
-        def margin(share: int = 1, more: int = 0) -> None:
+        def margin(fraction: float = 1.0, more: int = 0) -> None:
             if self.file_system_full:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            keep_margin(share, more)
+            keep_margin(fraction, more)
 
-        self.pool._check_margin = margin  # type: ignore[method-assign]
+        self.pool._space.check_margin = margin  # type: ignore[method-assign]
         self.monitor = DiskMonitor(self.root, self.pool, self.failures.append)
         self.files = OpenFiles(self.open_limit)
         self.around = CopysetContext(

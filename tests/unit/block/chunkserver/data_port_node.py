@@ -53,7 +53,7 @@ class Node:
             self.statistics,
             SystemClock(),
         )
-        self.service.loading = False
+        self.service.context.loading = False
         self.server = Server(verifier=TokenVerifier(keyring, SystemClock()))
         self.service.register(self.server)
         SnapshotService(self.host, self.service).register(self.server)

@@ -304,7 +304,7 @@ async def test_chunk_installed_early_from_snapshot_is_not_repaired_with_old_bloc
     sink = await group.mine.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
-    assert await sink._replace_early()  # as for the next chunk, on a full disk
+    assert await sink._space.replace_early()  # as for the next chunk, on a full disk
     group.replicas.down = {2}
     with pytest.raises(Unavailable):
         await group.repairer.repair(group.mine, 1, [0])

@@ -12,6 +12,7 @@ import pytest
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import file_pool as pool_module
+from curve_storage.block.chunkserver.disk import free_space
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.errors import ConfigError, CurveError, NoSpace
@@ -168,7 +169,7 @@ def test_the_worker_thread_formats_and_stages(tmp_path: Path) -> None:
     pool.start()
     try:
         deadline = time.monotonic() + 60
-        while (pool.status().free < 5 or len(pool._ready) < 2) and time.monotonic() < deadline:
+        while (pool.status().free < 5 or pool._files.ready_count < 2) and time.monotonic() < deadline:
             time.sleep(0.01)
         assert pool.status().free == 5
         pool.take(tmp_path / "chunk")
@@ -222,7 +223,7 @@ def test_on_demand_allocation_leaves_space_for_raft_log(tmp_path: Path, monkeypa
     for number in range(2):
         pool.take(tmp_path / f"chunk{number}")
     free = SimpleNamespace(f_bavail=60 * MiB // 4096, f_frsize=4096, f_blocks=1024 * MiB // 4096)
-    monkeypatch.setattr(pool_module, "os", SimpleNamespace(**{**vars(os), "statvfs": lambda _: free}))
+    monkeypatch.setattr(free_space, "os", SimpleNamespace(**{**vars(os), "statvfs": lambda _: free}))
     with pytest.raises(NoSpace):
         pool.take_or_allocate(tmp_path / "too much")
     (tmp_path / "log").mkdir()
@@ -250,7 +251,7 @@ def test_pool_loses_no_files_when_rename_fails_with_enospc(
             with pytest.raises(OSError, match="No space"):
                 pool.take_or_allocate(tmp_path / "chunk")
             assert not pool._try_step()
-    assert pool.free == 6 and not pool._staging
+    assert pool.free == 6 and not pool._files._staging
     for number in range(6):
         pool.take(tmp_path / f"chunk{number}")
 

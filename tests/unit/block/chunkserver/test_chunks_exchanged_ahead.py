@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import raft_snapshot
+from curve_storage.block.chunkserver.copyset import raft_snapshot_space
 from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.errors import Aborted
 from tests.unit.block.chunkserver.replica_pair import copied, written
@@ -29,20 +29,20 @@ async def test_early_chunk_replacement_does_not_fsync_on_event_loop(
     for chunk in range(1, 7):
         source.write(chunk, 1, chunk)
     synced = list[str]()
-    real = raft_snapshot.fsync_directory
+    real = raft_snapshot_space.fsync_directory
 
     def sync(path: Path) -> None:
         synced.append(threading.current_thread().name)
         real(path)
 
-    monkeypatch.setattr(raft_snapshot, "fsync_directory", sync)
+    monkeypatch.setattr(raft_snapshot_space, "fsync_directory", sync)
     target.machine.context.io = ThreadPoolExecutor(1, "io")
     target.disk.pool.start()
     taken = await source.machine.snapshot()
     sink = await target.machine.restore()
     async for piece in taken.pieces():
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
-    assert sink._replaced_early and synced and all(name.startswith("io") for name in synced)
+    assert sink._space.replaced_early and synced and all(name.startswith("io") for name in synced)
     await sink.commit(taken.index)
     target.disk.pool.stop()
     target.machine.context.io.shutdown()
@@ -99,7 +99,7 @@ async def test_snapshot_aborted_while_waiting_for_space_does_not_affect_next_sna
             await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
 
     waiting = asyncio.create_task(receive())
-    while len(sink._replaced_early) < 2:
+    while len(sink._space.replaced_early) < 2:
         await asyncio.sleep(0)
     sink.abort()
     source.write(3, 1, 33)

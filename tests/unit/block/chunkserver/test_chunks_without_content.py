@@ -356,7 +356,7 @@ async def test_incomplete_snapshot_from_full_disk_does_not_roll_back_chunks(
     async for piece in taken.pieces():  # chunk 3 is the receiver's own
         await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     group.apply(later, nodes=(2,))
-    assert await sink._replace_early()  # as for the next chunk
+    assert await sink._space.replace_early()  # as for the next chunk
     sink.abort()
     opened = group.machines[2].chunks.get(3)
     assert opened is not None

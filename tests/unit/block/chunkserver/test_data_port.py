@@ -265,7 +265,7 @@ async def test_follower_rejects_io_with_leader_hint(node: Node) -> None:
     assert msgspec.msgpack.decode(reply.meta) == {"leader": 3, "term": 1}
     with pytest.raises(NotFound):
         await call(channel, MessageType.GET_LEADER, packed(group=12345))
-    node.service.loading = True
+    node.service.context.loading = True
     with pytest.raises(Unavailable):
         await call(channel, MessageType.GET_LEADER, packed(group=12345))
 

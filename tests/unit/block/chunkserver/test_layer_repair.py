@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import layer_commands, raft_snapshot
+from curve_storage.block.chunkserver.copyset import layer_commands, raft_snapshot_incoming
+from curve_storage.block.chunkserver.copyset.layer_moves import Move
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT
-from curve_storage.block.chunkserver.copyset.layer_table import Move
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity.layered_read import read_view, read_view_into
@@ -93,7 +93,7 @@ async def test_layer_that_a_full_receiver_replaces_early_does_not_enter_the_pool
     before = pool.used, pool.free
     async for piece in source.pieces():
         await sink.piece(piece)
-    assert await sink._replace_early()
+    assert await sink._space.replace_early()
     await sink.commit(source.index)
     group.disks[1].settle()
     assert (pool.used, pool.free) == before
@@ -101,13 +101,13 @@ async def test_layer_that_a_full_receiver_replaces_early_does_not_enter_the_pool
 
 
 async def test_receiver_keeps_a_limited_number_of_layers_open(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_snapshot, "MAX_OPEN_LAYERS", 1)
+    monkeypatch.setattr(raft_snapshot_incoming, "MAX_OPEN_LAYERS", 1)
     overwrite_after_two_snapshots(group)
     source = await group.machines[2].snapshot()
     sink = await group.mine.restore()
     async for piece in source.pieces():
         await sink.piece(piece)
-        assert sum(name.startswith("layer_") for name in sink._handles) <= 1
+        assert sum(name.startswith("layer_") for name in sink._incoming.handles) <= 1
     await sink.commit(source.index)
     assert await read_views(group) == EXPECTED
 

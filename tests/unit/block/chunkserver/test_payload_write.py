@@ -85,5 +85,5 @@ def test_payload_stays_in_the_log_while_the_file_system_is_nearly_full(
     with monkeypatch.context() as patch:
         patch.setattr(os, "statvfs", lambda _: nearly_full)
         assert place(parts, copyset, 1) is None
-    assert not copyset.chunks.held
+    assert not copyset.chunks.pinned
     assert place(parts, copyset, 2) is not None

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import raft_snapshot
+from curve_storage.block.chunkserver.copyset import raft_snapshot_source
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import Unavailable
@@ -68,7 +68,7 @@ async def test_snapshot_does_not_wait_for_unresponsive_repair_source(
         group.write(chunk, 0, *range(1, 9))
         group.write(chunk, 6, 77, nodes=(1, 3))
         group.rot(chunk, 3)
-    monkeypatch.setattr(raft_snapshot, "_REPAIR_TIMEOUT", 0.05)
+    monkeypatch.setattr(raft_snapshot_source, "_REPAIR_TIMEOUT", 0.05)
     asked = 0
 
     async def silence(*_: object, **__: object) -> None:

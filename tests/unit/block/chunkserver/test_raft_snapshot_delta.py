@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import change_index, raft_snapshot
+from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile
 from curve_storage.consensus.api import Membership, SnapshotPiece
@@ -252,15 +252,13 @@ async def test_crash_during_incremental_install_leaves_old_or_new_state(
         os.rename(old, new)
 
     patched = SimpleNamespace(**{**vars(os), "rename": rename})
-    for module in (raft_snapshot, snapshot_install):
-        monkeypatch.setattr(module, "os", patched)
+    monkeypatch.setattr(snapshot_install, "os", patched)
     crashed = False
     try:
         await sink.commit(taken.index)
     except Crash:
         crashed = True
-    for module in (raft_snapshot, snapshot_install):
-        monkeypatch.setattr(module, "os", os)
+    monkeypatch.setattr(snapshot_install, "os", os)
     assert crashed == (renames < 5), "into ready, two files that stay, the old one away, the new one in its place"
     target.disk.open()
     host = parts.FakeHost()

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from curve_storage.block.chunkserver.copyset import checkpoint, raft_snapshot
+from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Membership, Role, SnapshotPiece
@@ -176,12 +176,10 @@ async def test_a_crash_while_installing_gives_the_old_or_the_new_state(
         done += 1
         os.rename(old, new)
 
-    for module in (raft_snapshot, snapshot_install):
-        monkeypatch.setattr(module, "os", SimpleNamespace(**{**vars(os), "rename": rename}))
+    monkeypatch.setattr(snapshot_install, "os", SimpleNamespace(**{**vars(os), "rename": rename}))
     with pytest.raises(Crash):
         await sink.commit(index)
-    for module in (raft_snapshot, snapshot_install):
-        monkeypatch.setattr(module, "os", os)
+    monkeypatch.setattr(snapshot_install, "os", os)
     target.disk.open()
     host = parts.FakeHost()
     host.memberships[parts.GROUP] = Membership(voters=(1,))

@@ -13,7 +13,7 @@ from curve_storage.block.chunkserver.copyset import checkpoint, commands
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk import file_pool, released_files
+from curve_storage.block.chunkserver.disk import file_pool, free_files, released_files
 from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.system.atomic_file import write_atomic
 
@@ -35,7 +35,7 @@ class Counted:
 @pytest.fixture
 def counted(monkeypatch: pytest.MonkeyPatch) -> Counted:
     made = Counted()
-    for module in (file_pool, released_files):
+    for module in (file_pool, free_files, released_files):
         monkeypatch.setattr(module, "os", made)
     return made
 
@@ -105,7 +105,8 @@ def test_chunk_allocation_does_not_wait_for_pool_worker(
 
     with monkeypatch.context() as patch:
         patch.setattr(file_pool, "time", SimpleNamespace(sleep=waits))
-        patch.setattr(file_pool, "os", SimpleNamespace(**{**vars(os), "fsync": waits, "fdatasync": waits}))
+        for module in (file_pool, free_files):
+            patch.setattr(module, "os", SimpleNamespace(**{**vars(os), "fsync": waits, "fdatasync": waits}))
         disk.pool.take_or_allocate(tmp_path / "new")
     disk.settle()
     assert (disk.pool.status().total, disk.pool.free) == (total, total - 1)

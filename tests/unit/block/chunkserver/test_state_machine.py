@@ -11,9 +11,15 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import chunk_directory, commands, raft_snapshot, state_machine
+from curve_storage.block.chunkserver.copyset import (
+    chunk_directory,
+    commands,
+    raft_snapshot_incoming,
+    raft_snapshot_space,
+    state_machine,
+)
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk import chunk_file, file_pool, released_files
+from curve_storage.block.chunkserver.disk import chunk_file, file_pool, free_files, free_space, released_files
 from curve_storage.errors import DiskFailed, Fenced, NewerVersion, StoreReadOnly
 from curve_storage.system import atomic_file
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
@@ -332,7 +338,18 @@ async def test_any_crash_is_repaired_by_replay(
 ) -> None:
     rng = random.Random(seed)
     lying = PowerLossDisk(rng)
-    for module in (atomic_file, chunk_directory, chunk_file, state_machine, released_files, file_pool, raft_snapshot):
+    for module in (
+        atomic_file,
+        chunk_directory,
+        chunk_file,
+        state_machine,
+        released_files,
+        file_pool,
+        free_files,
+        free_space,
+        raft_snapshot_incoming,
+        raft_snapshot_space,
+    ):
         monkeypatch.setattr(module, "os", lying)
     root = tmp_path / "data"
     disk = parts.Disk(root, files=7, open_limit=3)

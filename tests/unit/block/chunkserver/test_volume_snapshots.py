@@ -389,7 +389,7 @@ async def test_copyset_keeps_the_newest_facts_until_their_volume_is_deleted(port
     assert (await build_inventory(machine, InventoryRequest(0))).facts == {VOLUME: (3, b"newest")}
     await port.send(MessageType.DELETE_VOLUME, chunks=[])
     await port.send(MessageType.FACTS, version=4, facts=b"late")
-    assert not machine.facts
+    assert not machine.state.facts
 
 
 async def test_chunk_show_decodes_a_layer_and_reports_a_corrupt_header(port: Port) -> None:
@@ -422,4 +422,4 @@ async def test_copyset_keeps_the_newest_key_record_until_its_volume_is_deleted(p
     assert (await build_inventory(machine, InventoryRequest(0))).key_records == {VOLUME: b"3"}
     await port.send(MessageType.DELETE_VOLUME, chunks=[])
     await port.send(MessageType.KEY_RECORDS, records={VOLUME: b"4", VOLUME + 1: b"1"})
-    assert machine.key_records == {VOLUME + 1: b"1"}
+    assert machine.state.key_records == {VOLUME + 1: b"1"}

@@ -3,13 +3,16 @@
 All replicas must make the same decision for every command, so decisions depend only on replicated state. Local
 conditions, such as a full disk or a corrupt block, affect only where this replica keeps the data.
 
-- `state_machine`, `commands`: applying the Raft log.
+- `state_machine`: a replica and its checkpoints.
+- `replicated_state`, `commands`: the outcome of each command of the Raft log.
 - `writer_table`, `allocations`: fencing, duplicate detection and the ownership of chunks.
-- `layer_table`, `layer_stack`, `layer_commands`, `volume_cuts`, `holds`: snapshots and clones of volumes.
-- `chunk_directory`, `deferred_writes`: the replica's chunk files, and writes for which there is no space yet.
-- `external_payloads`: large writes that go straight to their chunk file, and not through the write-ahead log.
+- `layer_table`, `layer_stack`, `layer_moves`, `layer_commands`, `volume_cuts`, `holds`: snapshots and clones.
+- `replica_files`, `chunk_directory`: the replica's chunk files, and the changes to them.
+- `deferred_writes`, `missing_data`: writes for which there is no space yet, and data that must come from a peer.
+- `external_payloads`, `entry_effects`: large writes that go straight to their chunk file, and not through the log.
 - `checkpoint`, `change_index`: the files that a checkpoint writes next to the chunks.
-- `raft_snapshot`, `raft_snapshot_delta`, `raft_snapshot_merge`: full and incremental transfers to another replica.
+- `raft_snapshot_source`, `raft_snapshot_delta`: sending a full or incremental copy to another replica.
+- `raft_snapshot_sink`, `raft_snapshot_incoming`, `raft_snapshot_space`, `raft_snapshot_merge`: receiving one.
 - `registry`: all replicas on one disk.
 
 These terms occur throughout the package:

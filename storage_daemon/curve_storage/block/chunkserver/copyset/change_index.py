@@ -77,6 +77,11 @@ class ChangedBlocks:
             self._newest = {}
             self._intervals = [*self._intervals[1 - _MAX_INTERVALS :], _Interval(applied, self._newest)]
 
+    def on_snapshot_ended(self) -> None:
+        """Note the end of a transfer. Its receiver may need another soon, so the count of checkpoints starts again."""
+        self.active_snapshots -= 1
+        self.idle_checkpoints = 0
+
     def record(self, chunk: int, offset: int, length: int) -> None:
         """Record that a byte range of a chunk has changed."""
         first = offset // BLOCK_SIZE

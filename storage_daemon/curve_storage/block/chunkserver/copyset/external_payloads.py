@@ -28,19 +28,20 @@ import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Executor
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-from curve_storage.block.chunkserver.copyset import commands, layer_commands
+from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, chunk_file_name
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
+from curve_storage.block.chunkserver.copyset.entry_effects import changed_blocks, may_interfere
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
-from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, extents, mask_of
+from curve_storage.block.chunkserver.disk.block_bitmap import extents, mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHandle, block_checksums, read_blocking
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.api import Buffer
-from curve_storage.consensus.entry import COMMAND, LogEntry
-from curve_storage.consensus.payloads import EXTERNAL, reference_of
+from curve_storage.consensus.entry import LogEntry
+from curve_storage.consensus.payloads import reference_of
 from curve_storage.errors import CurveError
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
@@ -48,12 +49,6 @@ from curve_storage.wire.messages import ChunkMeta
 
 MIN_BYTES = 256 * KiB
 """The size from which a write bypasses the WAL. Below it, the additional sync costs more than writing twice."""
-_WRITES: Final = frozenset({commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE})
-"""The commands whose header is a `ChunkMeta`."""
-_HARMLESS: Final = frozenset(
-    {commands.FENCE, commands.ALLOCATE, commands.ALLOCATE_UNRESTORED, commands.FACTS, commands.KEY_RECORDS}
-)
-"""The commands that never change a file or the way in which a write is applied."""
 
 
 class Replica(Protocol):
@@ -68,17 +63,22 @@ class Replica(Protocol):
     async def try_repair(self, index: int, chunk_id: int, blocks: Sequence[int]) -> bool: ...
 
 
-class _Reservation(NamedTuple):
-    """A range of a chunk that takes no external payload until a checkpoint covers the log index `at`.
+class _PlacedPayload(NamedTuple):
+    """A range of a chunk file that has the payload of the log entry (`log_index`, `term`)."""
 
-    `term` and `checksums` are those of the entry whose payload is there, or 0 and empty if the range was discarded.
-    """
-
-    at: int
+    log_index: int
+    term: int
     offset: int
     length: int
-    term: int = 0
-    checksums: bytes = b""
+    checksums: bytes
+
+
+class _DiscardedRange(NamedTuple):
+    """A range of a chunk that takes no payload until a checkpoint has passed `log_index`."""
+
+    log_index: int
+    offset: int
+    length: int
 
 
 class ExternalPayloads:
@@ -94,10 +94,10 @@ class ExternalPayloads:
         self.min_bytes = MIN_BYTES
         self._replica = replica
         self._io = io
-        self.placed: dict[int, list[_Reservation]] = {}
+        self.placed: dict[int, list[_PlacedPayload]] = {}
         """For each chunk, the payloads in its file whose entries have not taken effect."""
         # For each chunk, the ranges that were discarded after the last checkpoint.
-        self._discarded: dict[int, list[_Reservation]] = {}
+        self._discarded: dict[int, list[_DiscardedRange]] = {}
         self.awaits_checkpoint = False
         """Whether a large range has been discarded, so that the replica should take its next checkpoint early.
 
@@ -120,10 +120,10 @@ class ExternalPayloads:
         if not self._goes_to_chunk_file(meta) or self._is_reserved(meta):
             return None
         try:
-            if not self._is_unwritten(meta) or any(_may_change(other, meta) for other in unapplied):
+            if not self._is_unwritten(meta) or any(may_interfere(other, meta) for other in unapplied):
                 return None
-            # A new chunk needs a preallocated file now, which fails if few are left.
-            if not chunks.hold_file(meta.chunk):
+            # Pinning keeps the file from being recycled. A new chunk gets its file now, unless few are left.
+            if not chunks.pin_file(meta.chunk):
                 return None
             # Only the leader serves reads, so only its page cache is worth filling.
             write = ChunkPayloadWrite(
@@ -140,24 +140,21 @@ class ExternalPayloads:
         return write
 
     def _goes_to_chunk_file(self, meta: ChunkMeta) -> bool:
-        """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space.
-
-        If its volume has had snapshots or is a clone, it may go to a *layer*, a separate file for the newer blocks. The
-        write's snapshot number `sn` or an entry in `layers` shows that. `allocations` says whether the volume may write
-        to the chunk. The write may have to wait for space if earlier ones to the chunk wait in memory (`deferred`), or
-        if the chunk has no file here and only peers hold its data (`missing_chunks`).
-        """
+        """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space."""
         replica = self._replica
-        return (
-            meta.sn == 0
-            and meta.volume not in replica.layers.volumes
-            and replica.allocations.permits(meta.chunk, meta.volume)
-            and meta.chunk not in replica.deferred
-            and meta.chunk not in replica.chunks.missing_chunks
-        )
+        if meta.sn != 0 or meta.volume in replica.layers.volumes:
+            # The volume has had snapshots or is a clone, so the write may go to a separate file for the newer blocks.
+            return False
+        if not replica.allocations.permits(meta.chunk, meta.volume):
+            return False
+        # These two mean that the disk was full: earlier writes to the chunk wait in memory, or it has no file here.
+        return meta.chunk not in replica.deferred and meta.chunk not in replica.chunks.missing_chunks
 
     def _is_reserved(self, meta: ChunkMeta) -> bool:
-        reservations = (*self.placed.get(meta.chunk, ()), *self._discarded.get(meta.chunk, ()))
+        reservations: tuple[_PlacedPayload | _DiscardedRange, ...] = (
+            *self.placed.get(meta.chunk, ()),
+            *self._discarded.get(meta.chunk, ()),
+        )
         return any(_overlaps(each.offset, each.length, meta) for each in reservations)
 
     def _is_unwritten(self, meta: ChunkMeta) -> bool:
@@ -169,7 +166,7 @@ class ExternalPayloads:
 
         The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost.
         """
-        return _changed_blocks(other, commands.parse_chunk_meta(entry.header))
+        return changed_blocks(other, commands.parse_chunk_meta(entry.header))
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
         """Reserve again the blocks and files of the log's entries with external payloads, after a restart."""
@@ -177,26 +174,26 @@ class ExternalPayloads:
         for entry in entries:
             meta = commands.parse_chunk_meta(entry.header)
             self._add(entry, meta, reference_of(entry))
-            chunks.held.add(meta.chunk)
+            chunks.pinned.add(meta.chunk)
         # Only now is it known which of the files that the checkpoint does not list have payloads. The rest are freed.
         chunks.release_spare_files()
 
     def _add(self, entry: LogEntry, meta: ChunkMeta, checksums: bytes) -> None:
-        reservation = _Reservation(entry.index, meta.offset, meta.length, entry.term, checksums)
-        self.placed.setdefault(meta.chunk, []).append(reservation)
+        payload = _PlacedPayload(entry.index, entry.term, meta.offset, meta.length, checksums)
+        self.placed.setdefault(meta.chunk, []).append(payload)
 
     # ---- Applying
 
     def checksums(self, chunk: int, index: int, term: int) -> bytes:
         """Return the block checksums of a log entry whose data bypassed the WAL, or no bytes for any other entry."""
         for each in self.placed.get(chunk, ()):
-            if each.at == index and each.term == term:
+            if each.log_index == index and each.term == term:
                 return each.checksums
         return b""
 
     def on_applied(self, chunk: int, index: int, term: int) -> None:
         """Release the blocks that were reserved for a write that bypassed the WAL, because it has now been applied."""
-        self.placed[chunk] = [each for each in self.placed[chunk] if (each.at, each.term) != (index, term)]
+        self.placed[chunk] = [each for each in self.placed[chunk] if (each.log_index, each.term) != (index, term)]
         self._release_if_unused(chunk)
 
     def on_discard(self, chunk: int, index: int, offset: int = 0, length: int = CHUNK_SIZE) -> None:
@@ -204,7 +201,7 @@ class ExternalPayloads:
 
         Otherwise, replaying an earlier write after a crash could overwrite the only copy of their data.
         """
-        self._discarded.setdefault(chunk, []).append(_Reservation(index, offset, length))
+        self._discarded.setdefault(chunk, []).append(_DiscardedRange(index, offset, length))
         self.awaits_checkpoint = self.awaits_checkpoint or length >= self.min_bytes
 
     def on_checkpoint(self, index: int) -> None:
@@ -213,19 +210,21 @@ class ExternalPayloads:
         Those entries will never be replayed, so later writes to these ranges may bypass the WAL again.
         """
         self._discarded = {
-            chunk: later for chunk, ranges in self._discarded.items() if (later := _after(ranges, index))
+            chunk: later
+            for chunk, ranges in self._discarded.items()
+            if (later := [each for each in ranges if each.log_index > index])
         }
         self.awaits_checkpoint = any(
             each.length >= self.min_bytes for ranges in self._discarded.values() for each in ranges
         )
         for chunk, ranges in list(self.placed.items()):
-            self.placed[chunk] = _after(ranges, index)
+            self.placed[chunk] = [each for each in ranges if each.log_index > index]
             self._release_if_unused(chunk)
 
     def _release_if_unused(self, chunk: int) -> None:
         if not self.placed.get(chunk):
             self.placed.pop(chunk, None)
-            self._replica.chunks.release_file(chunk)
+            self._replica.chunks.unpin_file(chunk)
 
     def reset(self) -> None:
         """Forget all chunk ranges reserved for log entries, when the replica loads a checkpoint or a Raft snapshot."""
@@ -246,11 +245,9 @@ class ExternalPayloads:
     async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
         """Read an entry's payload back from its chunk file, to send it to a follower.
 
-        Return the header, the payload and the mask of the blocks that no longer have the entry's data, because later
-        entries have changed them or they are corrupt. If there are any, the header is that of an INCOMPLETE_WRITE
-        command and the payload omits them. The follower marks those blocks as bad until a later entry overwrites them
-        or it repairs them from a third replica. The caller sends such a command only if the entry has been applied, and
-        so is committed already, or if later entries in the log replace all those blocks.
+        Returns:
+            The header, the payload, and the mask of the blocks that later entries have changed or that are corrupt. If
+            there are any, the command is an INCOMPLETE_WRITE that omits them, and the follower must get them elsewhere.
         """
         meta = commands.parse_chunk_meta(entry.header)
         expected = reference_of(entry)
@@ -287,60 +284,5 @@ def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[in
     return data, [block for block, (found, wanted) in enumerate(pairs, first) if found != wanted]
 
 
-def _after(reservations: list[_Reservation], index: int) -> list[_Reservation]:
-    """Return the reservations that a checkpoint at the log index `index` does not release."""
-    return [each for each in reservations if each.at > index]
-
-
 def _overlaps(offset: int, length: int, write: ChunkMeta) -> bool:
     return offset < write.offset + write.length and write.offset < offset + length
-
-
-def _may_change(entry: LogEntry, write: ChunkMeta) -> bool:
-    """Return whether an entry can change the blocks of a write, or the file to which the write goes.
-
-    `place` asks this about earlier entries. True is the safe answer, because it only sends the payload to the WAL. Any
-    command that is neither a write nor in _HARMLESS therefore counts. A snapshot, for example, changes no block, but
-    sends later writes to another file.
-    """
-    # The other kinds are Raft's own entries, such as changes of membership.
-    if entry.kind != COMMAND and entry.kind != EXTERNAL:
-        return False
-    op = commands.operation(entry.header)
-    if op == commands.WRITEV or op in _WRITES:
-        return bool(_changed_blocks(entry, write) & mask_of(write.offset, write.length))
-    return op not in _HARMLESS
-
-
-def _changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
-    """Return the mask of the blocks that an entry can overwrite or delete in the file to which a write goes.
-
-    `may_destroy` asks this about later entries, when blocks of a payload are gone. Neither direction is safe there, so
-    the mask is as exact as possible. An extra bit lets real damage pass as an overwrite. A missing bit has a healthy
-    replica reported as corrupt.
-    """
-    if entry.kind != COMMAND and entry.kind != EXTERNAL:
-        return 0
-    op = commands.operation(entry.header)
-    if op in _WRITES:
-        other = commands.parse_chunk_meta(entry.header)
-        if other.chunk != write.chunk:
-            return 0
-        return ALL_BLOCKS if op == commands.DELETE else mask_of(other.offset, other.length)
-    if op == commands.WRITEV:
-        blocks = 0
-        _, writes = commands.parse_vector(entry.header)
-        for chunk, _, offset, length in writes:
-            if chunk == write.chunk:
-                blocks |= mask_of(offset, length)
-        return blocks
-    if op == commands.FILL:
-        _, chunk, offset, length = commands.parse_fill(entry.header)
-        return mask_of(offset, length) if chunk == write.chunk else 0
-    if op == commands.DELETE_VOLUME:
-        volume, chunks, _ = commands.parse_delete_volume(entry.header, entry.payload)
-        return ALL_BLOCKS if volume == write.volume or write.chunk in chunks else 0
-    if op in layer_commands.OPERATIONS:
-        return layer_commands.changed_blocks(op, entry.header, entry.payload, write.chunk)
-    # An unknown command may have changed any block, so no loss can be blamed on the disk.
-    return 0 if op in _HARMLESS else ALL_BLOCKS

@@ -1,12 +1,10 @@
-"""Encode and apply the Raft commands for snapshots, clones and the facts and keys of volumes.
+"""Encode and apply the Raft commands for snapshots and clones, and for the records that the MDS keeps in copysets.
 
 A chunk begins as one *ordinary file*. A snapshot freezes that file, and later writes go to sparse files on top of it.
-All of these files are the chunk's *layers* (see `layer_table`).
+All of these files are the chunk's *layers*. The commands have these effects:
 
-The commands have these effects, which `wire.snapshots` and `wire.inventory` describe in detail:
-
-- CUT takes and deletes the snapshots of a volume. Each such command is a *cut*, and a version number orders them.
-- RELEASE ends the *hold* of a cut, which delays the replies to writes until all volumes of a group are cut.
+- CUT takes and deletes the snapshots of a volume. For a snapshot of a group of volumes, it also starts a *hold*, which
+  delays the replies to the volume's writes until the whole group is cut. RELEASE ends the hold.
 - SURVEY lists the chunks that were written before the volume's first cut (see `Survey`).
 - CLONE creates chunks that read from a snapshot of other chunks, and FLATTEN marks them to get their own copy.
 - MOVE copies blocks into a lower layer, to merge layers after a snapshot is deleted or to flatten a clone.
@@ -14,7 +12,7 @@ The commands have these effects, which `wire.snapshots` and `wire.inventory` des
 - FACTS and KEY_RECORDS store copies of a volume's description and of its wrapped encryption key, which the MDS needs
   for a restore of its metadata.
 
-A *mask* is a set of a chunk's blocks as an integer, in which bit `b` stands for block `b`.
+Any command can be repeated or arrive late, and then does nothing.
 """
 
 from __future__ import annotations
@@ -27,17 +25,18 @@ import msgspec
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.holds import WriteHolds
-from curve_storage.block.chunkserver.copyset.layer_table import ChunkFiles, LayerTable, Move
+from curve_storage.block.chunkserver.copyset.layer_moves import Move
+from curve_storage.block.chunkserver.copyset.layer_table import ChunkFiles, LayerTable
+from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriterTable
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
-from curve_storage.consensus.api import Buffer
 from curve_storage.errors import CurveError, PermissionDenied
 from curve_storage.wire.inventory import FactsRequest, KeyRecordsRequest
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, ReleaseRequest, RetireRequest, VolumeRequest
 
 
-class LayeredCopyset(ChunkFiles, Protocol):
-    """The parts of a copyset that the Raft commands for snapshots, clones, volume descriptions and keys change."""
+class Tables(Protocol):
+    """The replicated tables of a copyset that these commands read and change."""
 
     layers: LayerTable
     writers: WriterTable
@@ -62,12 +61,15 @@ class Survey(msgspec.Struct):
     chunks: list[int]
 
 
+FlattenRequest = VolumeRequest
+"""The payload of FLATTEN, which only names a volume."""
+
 Command = (
     CutRequest
     | ReleaseRequest
     | CloneRequest
     | RetireRequest
-    | VolumeRequest
+    | FlattenRequest
     | Survey
     | FactsRequest
     | KeyRecordsRequest
@@ -79,7 +81,7 @@ _TYPES: Final[dict[int, type[Command]]] = {
     commands.RELEASE: ReleaseRequest,
     commands.CLONE: CloneRequest,
     commands.RETIRE: RetireRequest,
-    commands.FLATTEN: VolumeRequest,
+    commands.FLATTEN: FlattenRequest,
     commands.SURVEY: Survey,
     commands.FACTS: FactsRequest,
     commands.KEY_RECORDS: KeyRecordsRequest,
@@ -92,10 +94,7 @@ OPERATIONS: Final = frozenset({*_TYPES, commands.MOVE})
 
 
 def encode(command: Command) -> tuple[bytes, bytes]:
-    """Encode a request about snapshots, clones, volume descriptions or keys as a Raft command's header and payload.
-
-    A `VolumeRequest` stands for FLATTEN.
-    """
+    """Return the header and the payload of the Raft command for a request."""
     return commands.PREFIX.pack(_CODES[type(command)], commands.VERSION), msgspec.msgpack.encode(command)
 
 
@@ -104,78 +103,95 @@ def move_header(move: Move) -> bytes:
     return commands.PREFIX.pack(commands.MOVE, commands.VERSION) + fields
 
 
-def changed_blocks(op: int, header: bytes, payload: Buffer, chunk: int) -> int:
-    """Return the mask of the blocks that a snapshot or clone command can overwrite or delete in a chunk's own file.
+def parse_move(header: bytes) -> Move:
+    chunk, source, target, blocks, data = _MOVE.unpack_from(header, commands.PREFIX.size)
+    return Move(chunk, source, target, to_mask(blocks), to_mask(data))
 
-    A large write may store its data only in the chunk's ordinary file, and not in the log (see `external_payloads`). If
-    that data is gone later, this mask tells whether the command explains the loss, or the file is damaged.
-    """
+
+def apply(tables: Tables, files: ChunkFiles, op: int, header: bytes, payload: memoryview) -> CurveError | None:
+    """Apply one of `OPERATIONS`. Return the error if it is refused."""
     if op == commands.MOVE:
-        # The target in the header is not binding. `LayerTable.move` determines it again, and may arrive at the ordinary
-        # file if a snapshot has been deleted since the command was proposed.
-        moved, _, _, blocks, _ = _MOVE.unpack_from(header, commands.PREFIX.size)
-        return to_mask(blocks) if moved == chunk else 0
-    if op == commands.RETIRE and chunk in msgspec.msgpack.decode(payload, type=RetireRequest).chunks:
-        return ALL_BLOCKS
-    return 0
-
-
-def apply(copyset: LayeredCopyset, op: int, header: bytes, payload: memoryview) -> CurveError | None:
-    """Apply a Raft command for snapshots, clones, volume descriptions or keys. Return the error if it is refused."""
-    layers = copyset.layers
-    if op == commands.MOVE:
-        chunk, source, target, blocks, data = _MOVE.unpack_from(header, commands.PREFIX.size)
-        layers.move(copyset, Move(chunk, source, target, to_mask(blocks), to_mask(data)), payload)
+        tables.layers.move(files, parse_move(header), payload)
         return None
     command: Command = msgspec.msgpack.decode(payload, type=_TYPES[op])
     if isinstance(command, KeyRecordsRequest):
-        for volume, record in command.records.items():
-            if copyset.writers.epoch(volume) != DELETED:
-                # A record begins with its version in big-endian form, so the greater one is the newer one, in whatever
-                # order the requests arrive.
-                copyset.key_records[volume] = max(record, copyset.key_records.get(volume, b""))
+        _store_key_records(tables, command)
         return None
-    volume = command.volume
-    if copyset.writers.epoch(volume) == DELETED:
-        # The fencing epoch DELETED is the tombstone of a deleted volume. A request that was delayed past the deletion
-        # must not leave entries behind.
+    if _is_deleted(tables, command.volume):
         return None
     if isinstance(command, FactsRequest):
-        stored_version, _ = copyset.facts.get(volume, (0, b""))
-        if command.version > stored_version:
-            copyset.facts[volume] = command.version, command.facts
+        _store_facts(tables, command)
         return None
-    # `cuts` is the table's own record of the volume's snapshots, which `layers.cut` updates in place.
-    cuts = layers.track(volume)
-    # A command whose condition is false is repeated or outdated, and does nothing.
+    # All other commands add the volume to the layer table, if it is not there yet.
+    snapshots = tables.layers.track(command.volume)
     match command:
-        case CutRequest() if command.version > cuts.version:
-            if refusal := layers.cut(command):
-                return refusal
-            copyset.holds.set(volume, cuts.hold_ms)
-        case ReleaseRequest() if command.version == cuts.version:
-            cuts.hold_ms = 0
-            copyset.holds.set(volume, 0)
+        case CutRequest():
+            return _cut(tables, snapshots, command)
+        case ReleaseRequest():
+            _release(tables, snapshots, command)
+        case Survey():
+            _store_survey(snapshots, command)
         case CloneRequest():
-            return _clone(copyset, command)
+            return _clone(tables, command)
         case RetireRequest():
-            for chunk in command.chunks:
-                # A request can discard only the chunks that are allocated to its own volume.
-                if copyset.allocations.permits(chunk, volume):
-                    layers.discard(copyset, chunk, volume, ALL_BLOCKS)
-        case VolumeRequest():
-            # A `VolumeRequest` is the payload of FLATTEN.
-            layers.flatten(volume)
-        case Survey() if cuts.older_chunks is None:
-            # Only the first list counts, because later writes have chosen their files by it.
-            cuts.older_chunks = set(command.chunks)
+            _retire(tables, files, command)
+        case FlattenRequest():
+            tables.layers.flatten(command.volume)
     return None
 
 
-def _clone(copyset: LayeredCopyset, request: CloneRequest) -> CurveError | None:
+def _is_deleted(tables: Tables, volume: int) -> bool:
+    """Return whether the volume has a tombstone. A request that was delayed past its deletion must leave no entries."""
+    return tables.writers.epoch(volume) == DELETED
+
+
+def _store_key_records(tables: Tables, request: KeyRecordsRequest) -> None:
+    for volume, record in request.records.items():
+        if not _is_deleted(tables, volume):
+            # A record begins with its version in big-endian form, so the greater one is the newer one.
+            tables.key_records[volume] = max(record, tables.key_records.get(volume, b""))
+
+
+def _store_facts(tables: Tables, request: FactsRequest) -> None:
+    stored_version, _ = tables.facts.get(request.volume, (0, b""))
+    if request.version > stored_version:
+        tables.facts[request.volume] = request.version, request.facts
+
+
+def _cut(tables: Tables, snapshots: VolumeCuts, request: CutRequest) -> CurveError | None:
+    # The MDS numbers a volume's cuts, and `snapshots.version` is the number of the last one that was applied.
+    if request.version <= snapshots.version:
+        return None
+    refusal = tables.layers.cut(request)
+    if refusal is None:
+        tables.holds.set(request.volume, request.hold_ms)
+    return refusal
+
+
+def _release(tables: Tables, snapshots: VolumeCuts, request: ReleaseRequest) -> None:
+    # A late request must not end the hold of a newer cut.
+    if request.version == snapshots.version:
+        snapshots.hold_ms = 0
+        tables.holds.set(request.volume, 0)
+
+
+def _store_survey(snapshots: VolumeCuts, survey: Survey) -> None:
+    # Only the first list counts, because later writes have chosen their files by it.
+    if snapshots.older_chunks is None:
+        snapshots.older_chunks = set(survey.chunks)
+
+
+def _retire(tables: Tables, files: ChunkFiles, request: RetireRequest) -> None:
+    for chunk in request.chunks:
+        # A request can discard only the chunks that are allocated to its own volume.
+        if tables.allocations.permits(chunk, request.volume):
+            tables.layers.discard(files, chunk, request.volume, ALL_BLOCKS)
+
+
+def _clone(tables: Tables, request: CloneRequest) -> CurveError | None:
     """Apply a CLONE command, which also allocates the new chunks to the volume. Return the error if it is refused."""
     pairs = [(first + step, source + step) for first, count, source in request.ranges for step in range(count)]
-    is_foreign = copyset.allocations.is_foreign
+    is_foreign = tables.allocations.is_foreign
     for chunk, source in pairs:
         if is_foreign(chunk, request.volume) or is_foreign(source, request.source_volume):
             return PermissionDenied(
@@ -183,7 +199,7 @@ def _clone(copyset: LayeredCopyset, request: CloneRequest) -> CurveError | None:
                 where=f"volume {request.volume}",
                 todo="See the log of the MDS",
             )
-    refusal = copyset.layers.clone(request, pairs)
+    refusal = tables.layers.clone(request, pairs)
     if refusal is None:
-        copyset.allocations.add([(chunk, request.volume) for chunk, _ in pairs])
+        tables.allocations.add([(chunk, request.volume) for chunk, _ in pairs])
     return refusal

@@ -20,23 +20,20 @@ A cloned chunk reads the blocks that it does not own from its *origin*. If snaps
 B has `sn` 9, then `origin.snapshot` is 5 and `origin.sn` is 9. *Flattening* copies those blocks into the clone's base.
 
 A *cut* is the command with which the MDS raises a volume's `sn` and lists the snapshots that should exist. `VolumeCuts`
-holds the result, with those snapshots in `live`.
+holds the result: `sn`, and those snapshots in `live`.
 
 The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
-files, which are the same on every replica. A layer file is therefore just another chunk file to log replay,
-checkpoints, repair, scrubbing, deferred writes and Raft snapshots.
-
-Merging and flattening preserve that property: the leader reads the blocks and proposes them in a MOVE command (see
-`space.compaction`). Volumes that never had a snapshot and are not clones do not appear in the table.
+files, which are the same on every replica. Volumes that never had a snapshot and are not clones do not appear in it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
+from curve_storage.block.chunkserver.copyset.layer_moves import Move, plan_move
 from curve_storage.block.chunkserver.copyset.layer_stack import (
     NEW_LAYER,
     PRESENT,
@@ -44,7 +41,6 @@ from curve_storage.block.chunkserver.copyset.layer_stack import (
     LayerStack,
     Origin,
     decode_stack,
-    first_view,
     is_layer,
 )
 from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts, decode_volumes, snapshot_gone_error
@@ -60,20 +56,6 @@ class ChunkFiles(Protocol):
     def write_file(self, file: int, volume: int, sn: int, offset: int, data: Buffer) -> None: ...
     def discard_in_file(self, file: int, volume: int, sn: int, offset: int, length: int) -> None: ...
     def delete_files(self, files: Sequence[int]) -> None: ...
-
-
-class Move(NamedTuple):
-    """One step of merging a chunk's snapshot layers, or of making a clone independent: blocks that move to a file.
-
-    They move into the file `target`, from the layer file `source` or, if that is 0, from the chunk that was cloned. Of
-    these `blocks`, only those in `data` need to be copied. The others are zeros, or can no longer be read.
-    """
-
-    chunk: int
-    source: int
-    target: int
-    blocks: int
-    data: int
 
 
 class LayerTable:
@@ -186,32 +168,9 @@ class LayerTable:
         return layer.file if blocks & layer.stored == blocks else NEW_LAYER
 
     def next_move(self, chunk: int) -> Move | None:
-        """Return the next blocks to copy to merge a chunk's layers or make it independent of its source, or None.
-
-        Layers are merged once the snapshots between them have been deleted.
-        """
+        """Return the blocks that the leader should propose next to merge or flatten a chunk, or None."""
         stack = self.stacks.get(chunk)
-        if stack is None:
-            return None
-        layers = stack.layers
-        origin = stack.origin
-        snapshots = self._retained(stack)
-        if origin is not None:
-            # `visible` has the blocks that some view still reads from the origin. `first_view` is the clone's oldest
-            # view, which sees the fewest layers and so reads the most. `owned_between` gives the blocks that the layers
-            # in that view override (-1 lies before every birth). The XOR leaves all other blocks.
-            visible = ALL_BLOCKS ^ stack.owned_between(-1, first_view(origin.sn, snapshots))
-            if origin.flatten or not visible:
-                # The base takes all blocks that it does not own yet, which ends the dependency. Only the visible ones
-                # are copied. The others become zeros, which is safe because a layer hides them in every view.
-                filled = layers[0].owned if layers and layers[0].file == chunk else 0
-                return Move(chunk, 0, chunk, ALL_BLOCKS ^ filled, visible)
-        # Start at the top, so that a block that several layers of a tier own moves only once.
-        for position in range(len(layers) - 1, 0, -1):
-            if (start := stack.tier_start(position, snapshots)) < position:
-                source = layers[position]
-                return Move(chunk, source.file, layers[start].file, source.owned, source.data)
-        return None
+        return None if stack is None else plan_move(stack, self._retained(stack))
 
     def last_snapshot(self, stack: LayerStack) -> int:
         """Return the newest snapshot whose data a chunk must preserve, or -1. Later layers belong to no snapshot."""
@@ -242,15 +201,12 @@ class LayerTable:
         cuts = self.track(request.volume)
         before = set(cuts.live)
         refusal = cuts.cut(request)
-        versions = {version for stack in self.stacks_of(request.volume) for version in stack.versions}
-        # Backups identify a chunk's contents by its version, the `sn` of its last change, and a random stamp from the
-        # cut that followed. Keep only the stamps of versions that still exist. A chunk that has not changed since the
-        # first cut has the version 0.
-        cuts.keep_stamps(versions | {0})
+        # The record has an entry for each `sn` at which a chunk last changed. Drop those that no chunk needs any more.
+        cuts.keep_stamps({sn for stack in self.stacks_of(request.volume) for sn in stack.versions})
         # The deletion of a snapshot may have left layers to merge.
         if before.difference(cuts.live):
             for stack in self.stacks_of(request.volume):
-                self._nominate(stack)
+                self._add_candidate(stack)
         return refusal
 
     def clone(self, request: CloneRequest, pairs: Iterable[tuple[int, int]]) -> CurveError | None:
@@ -259,14 +215,12 @@ class LayerTable:
         # A repeated request succeeds even if the snapshot has been deleted since.
         if new and not self.has_view(request.source_volume, request.snapshot):
             return snapshot_gone_error(request.source_volume, request.snapshot)
-        cuts = self.track(request.volume)
-        # `sn` may be ahead of `confirmed_sn` only if a writer brought the number before the MDS did. This request comes
-        # from the MDS, so both advance.
-        if request.sn > cuts.sn:
-            cuts.sn = cuts.confirmed_sn = request.sn
+        self.track(request.volume).raise_sn(request.sn)
         for chunk, source in new:
             stack = LayerStack(chunk, request.volume)
-            stack.origin = Origin(source, request.source_volume, request.snapshot, request.sn, False)
+            stack.origin = Origin(
+                chunk=source, volume=request.source_volume, snapshot=request.snapshot, sn=request.sn, flatten=False
+            )
             stack.versions = [request.sn]
             self._add(stack)
         return None
@@ -278,7 +232,7 @@ class LayerTable:
                 stack.origin = stack.origin._replace(flatten=True)
                 # Every change of a stack must clear its cached encoding for checkpoints.
                 stack.encoded = b""
-                self._nominate(stack)
+                self._add_candidate(stack)
 
     # ---- Commands that change files
 
@@ -288,7 +242,7 @@ class LayerTable:
         blocks = mask_of(offset, len(data))
         position = self._prepare_change(stack)
         files.write_file(stack.layers[position].file, volume, self.volumes[volume].sn, offset, data)
-        self._assign(files, stack, position, len(stack.layers), blocks, blocks)
+        self._assign(files, stack, position, blocks, data=blocks)
 
     def discard(self, files: ChunkFiles, chunk: int, volume: int, blocks: int) -> None:
         """Make blocks read as zeros in a chunk's current contents, without changing its snapshots.
@@ -300,8 +254,8 @@ class LayerTable:
         # dependency on the origin ends once it owns every block.
         if stack.origin is not None or self.locate(chunk, volume, PRESENT, blocks):
             position = self._prepare_change(stack)
-            self._assign(files, stack, position, len(stack.layers), blocks, 0)
-            self._nominate(stack)
+            self._assign(files, stack, position, blocks, data=0)
+            self._add_candidate(stack)
 
     def move(self, files: ChunkFiles, move: Move, payload: memoryview) -> None:
         """Apply a MOVE command, which copies blocks between a chunk's files to merge its layers or flatten a clone.
@@ -315,35 +269,32 @@ class LayerTable:
         stack = self.stacks.get(move.chunk)
         if stack is None:
             return
-        ids = [layer.file for layer in stack.layers]
-        # The blocks go to the layer at `position`, and are taken from the layers above it up to and including `top`.
         if move.source:
-            # This merges a layer into the lowest one of its tier, unless it is gone already.
-            if move.source not in ids:
-                return
-            top = ids.index(move.source)
-            position = stack.tier_start(top, self._retained(stack))
-            blocks = move.blocks & stack.layers[top].owned
+            file_ids = [layer.file for layer in stack.layers]
+            if move.source in file_ids:
+                self._merge(files, stack, file_ids.index(move.source), move, payload)
         elif stack.origin is not None:
-            # This flattens a clone: the base takes the blocks of the origin that it does not own yet.
-            if move.chunk not in ids:
-                # The base goes below all layers, and is born when the chunk was cloned. Exactly the views that saw the
-                # origin therefore see it.
-                stack.layers.insert(0, Layer(move.chunk, stack.origin.sn))
-            position = 0
-            # No layer gives up blocks, because they come from the origin.
-            top = 0
-            blocks = move.blocks & ~stack.layers[0].owned
-        else:
-            return
-        target = stack.layers[position]
-        self._assign(files, stack, position, top + 1, blocks, blocks & move.data)
-        # The payload has every run of `move.data`, but only the parts that are still in `blocks` are written.
-        for offset, length in extents(move.data):
-            for start, size in extents(mask_of(offset, length) & blocks):
-                data = payload[start - offset : start - offset + size]
-                files.write_file(target.file, stack.volume, target.birth, start, data)
-            payload = payload[length:]
+            self._fill_base(files, stack, stack.origin, move, payload)
+
+    def _merge(self, files: ChunkFiles, stack: LayerStack, position: int, move: Move, payload: memoryview) -> None:
+        """Move blocks from the layer at `position` to the lowest layer of its tier."""
+        lowest = stack.tier_start(position, self._retained(stack))
+        target = stack.layers[lowest]
+        blocks = move.blocks & stack.layers[position].owned
+        self._take_from(files, stack, stack.layers[lowest + 1 : position + 1], blocks)
+        self._give_to(files, stack, target, blocks, data=blocks & move.data)
+        _write_moved_blocks(files, stack.volume, target, blocks, move, payload)
+
+    def _fill_base(self, files: ChunkFiles, stack: LayerStack, origin: Origin, move: Move, payload: memoryview) -> None:
+        """Give the base of a cloned chunk the blocks of its origin that it does not own yet."""
+        if not any(layer.file == stack.chunk for layer in stack.layers):
+            # The base goes below all layers, and is born when the chunk was cloned. Exactly the views that saw the
+            # origin therefore see it.
+            stack.layers.insert(0, Layer(stack.chunk, origin.sn))
+        base = stack.layers[0]
+        blocks = move.blocks & ~base.owned
+        self._give_to(files, stack, base, blocks, data=blocks & move.data)
+        _write_moved_blocks(files, stack.volume, base, blocks, move, payload)
 
     def delete_volume(self, files: ChunkFiles, volume: int) -> None:
         """Delete the snapshots and the chunk and layer files of a volume from which no clone reads any more."""
@@ -376,18 +327,23 @@ class LayerTable:
             stack.layers.append(Layer(self._last_file, sn))
         return len(stack.layers) - 1
 
-    def _assign(self, files: ChunkFiles, stack: LayerStack, position: int, end: int, blocks: int, data: int) -> None:
-        """Give `blocks` to the layer at `position`, taking them from the layers above it and below `end`.
-
-        Those layers are in the same tier, and would otherwise hide the new contents with older ones.
-        The caller writes the blocks in `data` to the layer's file. The others become zeros.
-        """
-        stack.encoded = b""
+    def _assign(self, files: ChunkFiles, stack: LayerStack, position: int, blocks: int, data: int) -> None:
+        """Make the layer at `position` decide the present contents of `blocks`. See `_give_to` for `data`."""
         target = stack.layers[position]
-        for layer in stack.layers[position + 1 : end]:
+        # The higher layers of the tier would otherwise hide the new contents with older ones.
+        self._take_from(files, stack, stack.layers[position + 1 :], blocks)
+        self._give_to(files, stack, target, blocks, data)
+
+    def _take_from(self, files: ChunkFiles, stack: LayerStack, layers: list[Layer], blocks: int) -> None:
+        """Make `layers` give up `blocks`, and remove each layer that then owns nothing."""
+        for layer in layers:
             self._update(files, layer, layer.owned & ~blocks, layer.data & ~blocks)
             if not layer.owned:
                 stack.layers.remove(layer)
+
+    def _give_to(self, files: ChunkFiles, stack: LayerStack, target: Layer, blocks: int, data: int) -> None:
+        """Make `target` own `blocks`. The caller writes those in `data` to its file, and the others become zeros."""
+        stack.encoded = b""
         zeros = blocks ^ data
         owned = target.owned | blocks
         if target.file != stack.chunk:
@@ -433,9 +389,9 @@ class LayerTable:
             if not self._clones[origin.chunk]:
                 del self._clones[origin.chunk]
             if origin.chunk in self.stacks:
-                self._nominate(self.stacks[origin.chunk])
+                self._add_candidate(self.stacks[origin.chunk])
 
-    def _nominate(self, stack: LayerStack) -> None:
+    def _add_candidate(self, stack: LayerStack) -> None:
         """Add a chunk to `candidates` if it may have layers to merge or an origin to flatten."""
         if len(stack.layers) > 1 or stack.origin is not None:
             self.candidates[stack.chunk] = None
@@ -464,7 +420,18 @@ class LayerTable:
         for encoded in state.get("stacks", ()):
             stack = decode_stack(encoded)
             self._add(stack)
-            self._nominate(stack)
+            self._add_candidate(stack)
         sizes = [layer.size for each in self.stacks.values() for layer in each.layers if layer.stored]
         self.size = sum(sizes)
         self.file_count = len(sizes)
+
+
+def _write_moved_blocks(
+    files: ChunkFiles, volume: int, target: Layer, blocks: int, move: Move, payload: memoryview
+) -> None:
+    # The payload has every run of `move.data`, but only the parts that are still in `blocks` are written.
+    for offset, length in extents(move.data):
+        for start, size in extents(mask_of(offset, length) & blocks):
+            data = payload[start - offset : start - offset + size]
+            files.write_file(target.file, volume, target.birth, start, data)
+        payload = payload[length:]

@@ -1,6 +1,6 @@
 """Complete a partially sent chunk of a Raft snapshot with the unchanged blocks from the receiver's old file.
 
-A Raft snapshot is a copy of a replica for a member that cannot catch up from the log (see `raft_snapshot`). For a chunk
+A Raft snapshot is a copy of a replica for a member that cannot catch up from the log. For a chunk
 of which the receiver has an older version, the sender may send the checksums of all blocks, but the data of only the
 changed ones. It knows from the log that the others have not changed. Their checksums are compared only to detect local
 corruption.

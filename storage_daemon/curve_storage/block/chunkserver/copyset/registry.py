@@ -72,5 +72,5 @@ class BlockCopysets(Copysets[Copyset]):
 
     def groups_with_bad_blocks(self) -> set[int]:
         """Return the IDs of the Raft groups that have a chunk with known bad blocks."""
-        closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing_blocks}
+        closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing.in_closed_files}
         return self._context.files.groups_with_bad_blocks() | closed

@@ -66,6 +66,11 @@ class VolumeCuts(msgspec.Struct):
         self.live = [*self.live, sn - 1]
         self.sn = sn
 
+    def raise_sn(self, sn: int) -> None:
+        """Adopt a number that comes from the MDS without a snapshot, as for a new clone, if it is higher."""
+        if sn > self.sn:
+            self.sn = self.confirmed_sn = sn
+
     def cut(self, request: CutRequest) -> FailedPrecondition | None:
         """Adopt the sequence number and snapshot list of a newer CUT command, or return the error if it is refused."""
         # A listed snapshot that the MDS has not confirmed before is new. Other cuts only delete snapshots.
@@ -106,7 +111,8 @@ class VolumeCuts(msgspec.Struct):
 
     def keep_stamps(self, versions: Iterable[int]) -> None:
         """Forget the random IDs (stamps) of snapshot commands, except those that made these chunk versions final."""
-        needed = set(map(self.stamp_of, versions))
+        # A chunk that has not changed since the first cut has the version 0.
+        needed = {self.stamp_of(version) for version in (0, *versions)}
         self.stamps = [(sn, stamp) for sn, stamp in self.stamps if stamp and stamp in needed]
 
 

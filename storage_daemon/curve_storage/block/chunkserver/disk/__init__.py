@@ -1,7 +1,8 @@
 """Chunk files on a local disk. Nothing in this package depends on Raft.
 
 - `chunk_file`, `crc_combine`, `block_bitmap`: the file format and its checksums.
-- `file_pool`, `released_files`: preallocation and recycling of chunk files.
+- `file_pool`, `free_files`, `released_files`: preallocation and recycling of chunk files.
+- `free_space`: the space that is kept free for checkpoints, the write-ahead log and other programs.
 - `pool_size`: how many chunk files to preallocate for a percentage of the free space.
 - `payload_write`: the synced write of a large payload that bypasses the write-ahead log.
 - `writeback`: gradual flushing, so that checkpoints do not delay the write-ahead log.

@@ -1,74 +1,46 @@
 """A pool of preallocated chunk files, so that a write never has to extend a file or wait for block allocation.
 
-Files move by rename between these directories under `pool/`:
+This module decides how many files exist. `FreeFiles` stores and cleans the unused ones, and `FreeSpace` says whether
+the file system has room for another. The counts relate as in this example:
 
-    new     allocated but never written
-    dirty   returned by a copyset, and not cleaned yet
-    clean   used before, with the header and the checksum table durably zeroed
-    ready   staged as the next files to be taken
+    size          1000   the files that `chunk_files.size` allows
+    layer_share     40   those given up for *layers*, the sparse files with writes after a snapshot: one per 16 MiB
+    target         960   size - layer_share; preallocation creates files until the *total* has reached this
+    free           100   the files that can be taken
+    reserve         16   the free files that remain for writes which are already committed and cannot be refused
+    available       84   free - reserve; the chunks that clients may still create
 
-A file is written to before its rename out of the pool is durable, so after a crash it may reappear here with stray
-pages. Files are therefore taken only from `ready`, their move to `ready` is made durable first, and at startup
-everything in `ready` and `dirty` is cleaned again. The data area needs no zeroing, because a chunk's checksum table
-shows which blocks were written.
+Preallocated files are the capacity that the MDS has promised to volumes, so they stay if others fill the disk.
 
-Layer files, which hold what is written after a snapshot, are sparse, so they are created and deleted instead. They
-count against `chunk_files.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it
-afterwards. The *target* is the number of files that should exist: those that the size allows, minus those given up.
-
-Three kinds of space are set aside:
-
-- The *reserve* is a number of free files. Leaders admit no new chunks into it, so it remains for writes that are
-  already committed and cannot be refused.
-- The *margin* is free space of the file system for checkpoints, with which replicas save their state. Preallocation and
-  layers leave all of it, but a committed write that finds the pool empty may use a part.
-- The *headroom* is free space on a file system that is shared with other programs, so that the kubelet does not evict
-  pods. Only a pool whose size is a percentage leaves it (see `pool_size`).
-
-On a shared file system, such a pool also sets space aside for the write-ahead log (WAL), so that other pools and caches
-do not count on it. The placeholder file `log-space` occupies that space, and shrinks as the WAL grows. Preallocated
-files are the capacity that the MDS has promised to volumes, so they stay if others fill the disk.
-
-A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. Everything
+A worker thread preallocates ("formats") files, and recycles and cleans those that copysets have released. Everything
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
-its own thread. Both threads take names from the queues without a lock, so they catch IndexError instead of testing
-whether a queue is empty.
-
-Released files that the worker has not recycled yet are in the queue `released`. Those of removed replicas wait in the
-directory `trash`, which is unrelated to the trash of volumes.
+its own thread. The files of removed replicas wait for it in the directory `trash`.
 """
 
 from __future__ import annotations
 
-import errno
-import itertools
 import os
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
+from curve_storage.block.chunkserver.disk.free_files import FreeFiles, blank_head
+from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, NoSpace
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
-from curve_storage.system import headroom
-from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.telemetry import logs
-from curve_storage.units import MiB, format_size
+from curve_storage.units import format_size
 
 _FORMAT_BATCH = 8
 _MAX_SHRINK_BATCH = 32
-_INLINE_STAGE_BATCH = 8
-"""How many free chunk files the event loop moves to `ready` itself when the worker has left it empty."""
 # Seconds between attempts to preallocate files while the file system is full.
 _FORMAT_RETRY_SECONDS = 10.0
-_LOG_SPACE = "log-space"
 
 _log = logs.get("disk")
 
@@ -117,37 +89,23 @@ class ChunkPool:
     ):
         self._config = config
         self._on_failed = on_failed
-        self._directories = {name: root / name for name in ("new", "clean", "ready", "dirty")}
-        for directory in self._directories.values():
-            directory.mkdir(parents=True, exist_ok=True)
+        self._files = FreeFiles(root, sparse=config.sparse)
         self._root = root
-        self._log_size = log_size
+        self._space = FreeSpace(root, log_size)
         # The number of files that `chunk_files.size` allows. `scan` calculates it for a percentage.
         self._size = 0 if isinstance(config.size, str) else self._files_for(config.size)
         # A size that was newly calculated for a percentage. It is stored only when preallocation has finished, because
-        # it may still shrink until then (see `_stop_at_headroom`). Afterwards it is fixed, because the MDS relies on
+        # it may still shrink until then (see `_shrink_if_crowded`). Afterwards it is fixed, because the MDS relies on
         # it.
         self._provisional: pool_size.PoolSize | None = None
-        self._is_shared = False
-        # The size of the file `log-space`.
-        self._log_space = 0
         self.layer_share = 0
         """The number of files by which the pool is smaller because layers use their space."""
         # The bytes that layers may grow by before the file system's free space is checked again.
         self._layer_credit = 0
-        # The names of the files in each of the pool's directories.
-        self._new: deque[str] = deque()
-        self._clean: deque[str] = deque()
-        self._ready: deque[str] = deque()
-        self._dirty: deque[str] = deque()
-        # The number of free files, 0 or 1, that the worker is moving to `ready`. They are in no queue, but count as
-        # free.
-        self._staging = 0
         # The files in copysets and in the trash.
         self._used = 0
         # All existing files, whether in the pool or in use.
         self._total = 0
-        self._numbers = itertools.count(1)
         # Why preallocation has stopped short of the target, and the monotonic time at which it is tried again.
         self._message = ""
         self._retry_at = 0.0
@@ -189,26 +147,9 @@ class ChunkPool:
         Raises OSError, or ConfigError if a percentage leaves no space for chunks.
         """
         self._used = used
-        highest = 0
-        for name, queue in (("new", self._new), ("clean", self._clean), ("ready", self._dirty), ("dirty", self._dirty)):
-            directory = self._directories[name]
-            for entry in sorted(os.listdir(directory)):
-                highest = max(highest, int(entry) if entry.isdigit() else 0)
-                if name == "ready":
-                    # The file may have stray pages. The pass over `dirty`, which comes last, then queues it.
-                    self._to_dirty(directory / entry, entry)
-                else:
-                    queue.append(entry)
-        self._numbers = itertools.count(highest + 1)
-        # A file with the wrong size was being allocated when the previous process stopped.
-        for entry in list(self._new):
-            path = self._directories["new"] / entry
-            if path.stat().st_size != FILE_SIZE:
-                path.unlink()
-                self._new.remove(entry)
-        self._total = used + len(self._new) + len(self._clean) + len(self._ready) + len(self._dirty)
-        if (self._root / _LOG_SPACE).exists():
-            self._log_space = (self._root / _LOG_SPACE).stat().st_size
+        self._files.scan()
+        self._total = used + self._files.free_count + self._files.dirty_count
+        self._space.scan()
         if isinstance(self._config.size, str):
             self._resolve_percentage(self._config.size)
 
@@ -216,12 +157,18 @@ class ChunkPool:
         """Set the pool's size from the stored result for `setting`, or calculate it if that is missing or outdated."""
         size = pool_size.load(self._root)
         if size is None or pool_size.is_outdated(self._root, size, setting):
-            # This is the space that the WAL has taken, including what `log-space` holds for it.
-            log_bytes = self._log_size - self._log_growth() + self._log_space
-            size = pool_size.calculate(self._root, setting, size, self._total, log_bytes, self._log_size)
+            space = self._space
+            size = pool_size.calculate(
+                self._root,
+                setting,
+                before=size,
+                files=self._total,
+                log_bytes=space.log_bytes(),
+                log_size=space.log_size,
+            )
             self._provisional = size
         self._size = size.files
-        self._is_shared = size.is_shared
+        self._space.is_shared = size.is_shared
 
     def start(self) -> None:
         """Start the worker thread. Call `scan` first."""
@@ -238,12 +185,12 @@ class ChunkPool:
 
     @property
     def free(self) -> int:
-        return len(self._ready) + len(self._clean) + len(self._new) + self._staging
+        return self._files.free_count
 
     @property
     def used(self) -> int:
         """The number of chunk files in copysets or in the trash, plus recycled files that are not cleaned yet."""
-        return self._used + len(self._dirty)
+        return self._used + self._files.dirty_count
 
     def status(self) -> PoolStatus:
         percent = min(100, 100 * self._total // self._target)
@@ -281,24 +228,23 @@ class ChunkPool:
         # The file of a deleted chunk with the same ID may still have this name, while it waits to be recycled.
         if self.released:
             self.released.free_name(destination)
-        if not self._ready:
-            self._stage_now()
-        os.rename(self._directories["ready"] / self._ready[0], destination)
-        # Dequeue the file only after the rename, which can fail on a full file system.
-        self._ready.popleft()
+        if not self._files.take(destination):
+            self._wake.set()
+            raise self._no_space_error()
         self._used += 1
-        if len(self._ready) < self._config.ready:
+        if self._files.ready_count < self._config.ready:
             self._wake.set()
 
-    def take_or_allocate(self, destination: Path, share: int = 2) -> None:
+    def take_or_allocate(self, destination: Path, *, is_replacement: bool = False) -> None:
         """Move a blank chunk file to `destination`, allocating one beyond `chunk_files.size` if the pool is empty.
 
-        Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints. `share`
-        is a divisor: with 2, half of the margin must stay free, and with 4 only a quarter. The latter is for a file
-        that will replace another, and so needs the space only briefly.
+        Use this only for committed data, because it takes some of the space that is kept free for checkpoints.
+
+        Args:
+            is_replacement: The file will replace another one, so it may briefly take more of that space.
 
         Raises:
-            NoSpace: Less than 1 / `share` of the margin, or too little of a shared file system, would remain.
+            NoSpace: Too little space would remain.
         """
         if destination.name.startswith(LAYER_PREFIX):
             # Committed data needs room only for the layer's header and table, whereas `take` demands a whole chunk.
@@ -306,64 +252,25 @@ class ChunkPool:
             return
         try:
             self.take(destination)
-            return
         except NoSpace:
-            path = self._directories["new"] / self._new_name()
+            self._allocate_beyond_size(destination, is_replacement=is_replacement)
+
+    def _allocate_beyond_size(self, destination: Path, *, is_replacement: bool) -> None:
+        try:
+            self._space.check_room_for_committed_data(is_replacement=is_replacement)
+            # The next checkpoint syncs the file.
+            path = self._files.allocate(sync=False)
             try:
-                # The WAL must still be able to grow by the part that `log-space` does not hold for it.
-                log_growth = max(0, self._log_growth() - self._log_space)
-                self._check_margin(share, log_growth)
-                self._check_headroom(log_growth)
-                # The next checkpoint syncs the file.
-                self._allocate(path, sync=False)
-                try:
-                    os.rename(path, destination)
-                except OSError:
-                    path.unlink()
-                    raise
-            except OSError as error:
-                if error.errno not in NO_SPACE:
-                    raise
-                raise self._no_space_error() from error
+                os.rename(path, destination)
+            except OSError:
+                path.unlink()
+                raise
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            raise self._no_space_error() from error
         self._used += 1
         self._total += 1
-
-    def _stage_now(self) -> None:
-        """Move free chunk files to the `ready` directory now, because the worker thread has fallen behind.
-
-        Raises:
-            NoSpace: No file is available. Files that the worker is moving do not count, because this call must not
-                wait.
-        """
-        source, queue = ("clean", self._clean) if self._clean else ("new", self._new)
-        names: list[str] = []
-        with suppress(IndexError):
-            while len(names) < _INLINE_STAGE_BATCH:
-                names.append(queue.popleft())
-        if names:
-            self._move_to_ready(source, queue, names)
-        if not self._ready:
-            self._wake.set()
-            raise self._no_space_error()
-
-    def _new_name(self) -> str:
-        return f"{next(self._numbers):08d}"
-
-    def _move_to_ready(self, source: str, queue: deque[str], names: list[str]) -> None:
-        """Durably move free chunk files from the directory `source` to `ready`, from which new chunks are taken.
-
-        On OSError, those that were not moved are put back in `queue`.
-        """
-        moved: list[str] = []
-        try:
-            while names:
-                os.rename(self._directories[source] / names[-1], self._directories["ready"] / names[-1])
-                moved.append(names.pop())
-        finally:
-            queue.extend(names)
-            if moved:
-                fsync_directory(self._directories["ready"])
-                self._ready.extend(moved)
 
     def _no_space_error(self) -> NoSpace:
         return NoSpace(
@@ -386,41 +293,22 @@ class ChunkPool:
             self._used -= 1
             self._total -= 1
             return
-        name = self._new_name()
-        kept = self._to_dirty(path, name)
+        is_added = self._files.add_dirty(path)
         self._used -= 1
-        if not kept:
+        if is_added:
+            self._wake.set()
+        else:
             self._total -= 1
-            return
-        self._dirty.append(name)
-        self._wake.set()
-
-    def _to_dirty(self, path: Path, name: str) -> bool:
-        """Move a used chunk file to the `dirty` directory, where it waits to be cleaned for reuse.
-
-        If the file system is full, delete it instead and return False. May raise OSError.
-        """
-        try:
-            os.rename(path, self._directories["dirty"] / name)
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            # There is no space even for a directory entry, so free space is worth more than a preallocated file.
-            os.unlink(path)
-            return False
-        return True
 
     def delete_free_file(self) -> bool:
         """Delete one unused chunk file to free disk space, and return whether there was one.
 
         It is reallocated later. May raise OSError.
         """
-        for name, queue in (("new", self._new), ("dirty", self._dirty), ("clean", self._clean), ("ready", self._ready)):
-            with suppress(IndexError):
-                os.unlink(self._directories[name] / queue.pop())
-                self._total -= 1
-                return True
-        return False
+        if not self._files.delete_one():
+            return False
+        self._total -= 1
+        return True
 
     # ---- Space for layers
 
@@ -454,22 +342,12 @@ class ChunkPool:
         # is room for one more chunk file, so layers may then grow by that much.
         if self._layer_credit < length:
             try:
-                if not (self._has_margin() or self.delete_free_file()):
+                if not (self._space.has_room() or self.delete_free_file()):
                     return False
             except OSError as error:
                 raise disk_failed(error, self._root) from error
             self._layer_credit = FILE_SIZE
         self._layer_credit -= length
-        return True
-
-    def _has_margin(self) -> bool:
-        try:
-            self._check_margin()
-            self._check_headroom()
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            return False
         return True
 
     def _create_layer(self, path: Path, room: int) -> None:
@@ -480,7 +358,7 @@ class ChunkPool:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             # Allocate the header and the table now, because a checkpoint must be able to write them on a full disk.
-            _blank(descriptor, path)
+            blank_head(descriptor, path)
         except OSError:
             path.unlink()
             raise
@@ -517,18 +395,25 @@ class ChunkPool:
 
         May raise OSError.
         """
-        self._adjust_log_space()
+        # A pool that is still being preallocated on a shared file system also claims the space for the WAL.
+        self._space.adjust_placeholder(may_grow=self._is_sizing_shared_disk and not self._config.sparse)
+        files = self._files
         return (
             # Reusing files comes before allocating new ones. But cleaning can take minutes, so first keep half of the
             # ready files in stock for new writes. The first batch is allocated early because the server's readiness
             # waits for it, and the rest of the preallocation is the least urgent.
-            (self.is_recycling and self._stage_one(self._config.ready // 2))
-            or self._clean_batch()
+            (self.is_recycling and files.stage_one(self._config.ready // 2))
+            or files.clean_batch(self._keep_or_delete)
             or self.released.recycle_batch()
             or self._format_batch(first=True)
-            or self._stage_one(self._config.ready)
+            or files.stage_one(self._config.ready)
             or self._format_batch()
         )
+
+    @property
+    def _is_sizing_shared_disk(self) -> bool:
+        """Whether other programs use the file system too, and the pool's size is not final yet."""
+        return self._provisional is not None and self._space.is_shared
 
     @property
     def is_recycling(self) -> bool:
@@ -536,44 +421,7 @@ class ChunkPool:
 
         This can last minutes after a volume is deleted, so `step` gives priority to supplying files for new writes.
         """
-        return bool(self._dirty or self.released)
-
-    def _clean_batch(self, limit: int = 32) -> bool:
-        """Zero the headers and checksum tables of up to `limit` dirty files. Return False if there were none."""
-        batch: list[str] = []
-        with suppress(IndexError):
-            while len(batch) < limit:
-                batch.append(self._dirty.popleft())
-        if not batch:
-            return False
-        cleaned: list[str] = []
-        dirty = self._directories["dirty"]
-        clean = self._directories["clean"]
-        try:
-            # Make the move out of the copyset durable first. Otherwise a crash could leave a blanked chunk in the
-            # copyset.
-            fsync_directory(dirty)
-            with ExitStack() as opened:
-                blanked = []
-                for name in list(batch):
-                    if self._keep_or_delete(dirty / name):
-                        descriptor = os.open(dirty / name, os.O_WRONLY | os.O_CLOEXEC)
-                        opened.callback(os.close, descriptor)
-                        _blank(descriptor, dirty / name)
-                        blanked.append(descriptor)
-                    else:
-                        batch.remove(name)
-                # Sync after all writes, so that one commit of the file system's journal covers them all.
-                for descriptor in blanked:
-                    os.fdatasync(descriptor)
-            while batch:
-                os.rename(dirty / batch[-1], clean / batch[-1])
-                cleaned.append(batch.pop())
-            fsync_directory(clean)
-        finally:
-            self._dirty.extend(batch)
-            self._clean.extend(cleaned)
-        return True
+        return bool(self._files.dirty_count or self.released)
 
     def _keep_or_delete(self, path: Path) -> bool:
         """Return whether a used chunk file can be reused. If it is truncated or exceeds the pool's size, delete it.
@@ -603,15 +451,13 @@ class ChunkPool:
             return False
         if time.monotonic() < self._retry_at:
             return False
-        created: list[str] = []
+        created: list[Path] = []
         try:
             for _ in range(missing):
-                if self._stop_at_headroom(total + len(created)):
+                if self._shrink_if_crowded(total + len(created)):
                     break
-                self._check_margin()
-                name = self._new_name()
-                self._allocate(self._directories["new"] / name)
-                created.append(name)
+                self._space.check_margin()
+                created.append(self._files.allocate(sync=True))
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -621,22 +467,21 @@ class ChunkPool:
             )
             self._retry_at = time.monotonic() + _FORMAT_RETRY_SECONDS
         if count := len(created):
-            fsync_directory(self._directories["new"])
+            self._files.sync_new()
             # Keep this a single statement without calls, because the event loop's thread updates the counter too.
             self._total += count
-            self._new.extend(created)
-        # The second case is that `_stop_at_headroom` has lowered the target. Another step then stores the size.
+            self._files.add_new(created)
+        # The second case is that `_shrink_if_crowded` has lowered the target. Another step then stores the size.
         return bool(created) or self._total >= self._target
 
-    def _stop_at_headroom(self, files: int) -> bool:
+    def _shrink_if_crowded(self, files: int) -> bool:
         """Settle for `files` chunk files if other programs have taken the space since the size was calculated.
 
         Returns whether it did. May raise OSError.
         """
-        if not (self._provisional and self._is_shared) or files < pool_size.MIN_FILES:
+        if self._provisional is None or not self._space.is_shared or files < pool_size.MIN_FILES:
             return False
-        # Preallocation stops at 20% of free space plus 1 GiB. That is earlier than the limit in `_check_headroom`.
-        if pool_size.spare_bytes(self._root) >= FILE_SIZE:
+        if self._space.preallocatable_bytes() >= FILE_SIZE:
             return False
         self._size = files + self.layer_share
         _log.warning(
@@ -652,83 +497,3 @@ class ChunkPool:
         if self._provisional is not None:
             pool_size.store(self._root, replace(self._provisional, files=self._size))
             self._provisional = None
-
-    def _adjust_log_space(self) -> None:
-        """Allocate the WAL's future space for a new pool on a shared file system, and release it as the WAL grows."""
-        allocate = self._provisional is not None and self._is_shared and not self._config.sparse
-        if not (allocate or self._log_space):
-            return
-        needed = self._log_growth()
-        if needed < self._log_space:
-            os.truncate(self._root / _LOG_SPACE, needed)
-            self._log_space = needed
-        elif allocate and 0 < needed - self._log_space <= pool_size.spare_bytes(self._root):
-            with open(self._root / _LOG_SPACE, "ab") as file:
-                os.posix_fallocate(file.fileno(), 0, needed)
-            self._log_space = needed
-
-    def _log_growth(self) -> int:
-        """Return the bytes by which the WAL may still grow. Its segments are created on demand."""
-        size = 0
-        log = self._root.parent / "log"
-        if log.exists():
-            for file in log.iterdir():
-                with suppress(FileNotFoundError):
-                    size += file.stat().st_size
-        return max(0, self._log_size - size)
-
-    def _check_margin(self, share: int = 1, extra: int = 0) -> None:
-        """Raise OSError (ENOSPC) if another chunk file would use up the space that checkpoints need.
-
-        The margin is 2% of the file system, up to 1 GiB. At least 1 / `share` of it must stay free, plus `extra` bytes.
-        """
-        fs = os.statvfs(self._root)
-        margin = min(1024 * MiB, fs.f_blocks * fs.f_frsize // 50) // share
-        if fs.f_bavail * fs.f_frsize < FILE_SIZE + margin + extra:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._root))
-
-    def _check_headroom(self, extra: int = 0) -> None:
-        """Raise OSError (ENOSPC) if a shared file system has no room for another chunk file and `extra` bytes."""
-        # This is the lower of two limits, 17% of free space. Preallocation stops earlier (see `_stop_at_headroom`).
-        if self._is_shared and headroom.spare_bytes(self._root, headroom.MIN_FREE) < FILE_SIZE + extra:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._root))
-
-    def _allocate(self, path: Path, *, sync: bool = True) -> None:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            if self._config.sparse:
-                os.ftruncate(descriptor, FILE_SIZE)
-            else:
-                os.posix_fallocate(descriptor, 0, FILE_SIZE)
-            if sync:
-                os.fsync(descriptor)
-        except OSError:
-            path.unlink()
-            raise
-        finally:
-            os.close(descriptor)
-
-    def _stage_one(self, minimum: int) -> bool:
-        """Make one more free chunk file ready to be taken if fewer than `minimum` are, and return whether it did."""
-        if len(self._ready) >= minimum:
-            return False
-        self._staging = 1
-        try:
-            source, name = "clean", self._clean.popleft()
-        except IndexError:
-            try:
-                source, name = "new", self._new.popleft()
-            except IndexError:
-                self._staging = 0
-                return False
-        try:
-            self._move_to_ready(source, self._new if source == "new" else self._clean, [name])
-        finally:
-            self._staging = 0
-        return True
-
-
-def _blank(descriptor: int, path: Path) -> None:
-    """Zero a chunk file's header and checksum table. May raise OSError."""
-    if os.pwrite(descriptor, bytes(DATA_START), 0) != DATA_START:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))

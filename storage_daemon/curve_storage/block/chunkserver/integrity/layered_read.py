@@ -17,7 +17,8 @@ from typing import Final
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, is_layer
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced_error
+from curve_storage.block.chunkserver.copyset.replicated_state import fenced_error
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.copyset.volume_cuts import snapshot_gone_error
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, extents, mask_of
 from curve_storage.block.chunkserver.integrity.repair import Repairer

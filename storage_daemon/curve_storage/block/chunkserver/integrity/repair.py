@@ -148,10 +148,10 @@ class Repairer:
             # The blocks were repaired or overwritten in the meantime.
             return
         # A block can change during the fetch and still be bad, so that an outdated copy would be installed. Two values
-        # reveal that. `since`, the log index of the last dropped write, rises if another is dropped. `replacements`
+        # reveal that. `since`, the log index of the last dropped write, rises if another is dropped. `invalidations`
         # counts Raft snapshots and incomplete writes, which are log entries that arrive without some of their blocks.
-        (since,) = copyset.chunks.unchanged_since_indexes([chunk])
-        replacements = copyset.chunks.replacements
+        since = copyset.chunks.missing.recorded_index(chunk)
+        invalidations = copyset.chunks.fetch_invalidations
         try:
             entries, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
         except Corruption:
@@ -161,9 +161,9 @@ class Repairer:
             for block in range(first, first + count):
                 await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
-        if copyset.chunks.unchanged_since_indexes([chunk]) != [since]:
+        if copyset.chunks.missing.recorded_index(chunk) != since:
             return
-        if copyset.chunks.replacements != replacements:
+        if copyset.chunks.fetch_invalidations != invalidations:
             return
         # Ordinary writes during the fetch are safe, because `install` replaces only blocks that are still bad.
         repaired = copyset.install(chunk, first, entries, data)

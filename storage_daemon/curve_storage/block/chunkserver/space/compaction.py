@@ -20,7 +20,7 @@ from typing import Final
 
 from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.block.chunkserver.copyset.layer_commands import move_header
-from curve_storage.block.chunkserver.copyset.layer_table import Move
+from curve_storage.block.chunkserver.copyset.layer_moves import Move
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import lowest
 from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, prefetch_bases, read_places

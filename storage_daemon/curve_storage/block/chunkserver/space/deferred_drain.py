@@ -121,27 +121,27 @@ class DeferredWriteDrainer:
         if copyset.retry_deferred():
             return
         chunks = copyset.deferred.chunks()
-        replacements = copyset.chunks.replacements
+        invalidations = copyset.chunks.fetch_invalidations
         for start in range(0, len(chunks), _MAX_CONCURRENT_CHUNKS):
             await asyncio.gather(
                 *[
-                    self._drop_if_held_by_peers(copyset, chunk, replacements)
+                    self._drop_if_held_by_peers(copyset, chunk, invalidations)
                     for chunk in chunks[start : start + _MAX_CONCURRENT_CHUNKS]
                 ]
             )
             note_progress()
 
-    async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, replacements: int) -> None:
+    async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, invalidations: int) -> None:
         """Discard a chunk's writes that wait for disk space, if all other replicas prove that they hold the data.
 
-        `replacements` is the value of `ChunkDirectory.replacements` at the last retry. If a Raft snapshot has replaced
+        `invalidations` is the value of `fetch_invalidations` at the last retry. If a Raft snapshot has replaced
         files since then, their outdated blocks are not marked as bad, so the writes must be kept.
         """
         changes = copyset.deferred.changes_of(chunk)
         applied = copyset.applied
         blocks = {block for change in changes for block in change.blocks}
         held_by_peers = bool(changes) and await self._repairer.peers_hold(copyset, chunk, blocks, applied)
-        if held_by_peers and copyset.chunks.replacements == replacements:
+        if held_by_peers and copyset.chunks.fetch_invalidations == invalidations:
             copyset.drop_deferred(chunk, changes, applied)
 
     def _report(self, waiting: set[int]) -> None:

@@ -12,7 +12,8 @@ The figures of a volume (`wire.snapshots.VolumeUsage`) are:
 - `unshared`: the part of `stored` that no snapshot or clone includes.
 - `shared`: what its present contents read from the files of each other volume.
 
-The variable `cuts` is the copyset's record of a volume's snapshots, which `cuts.live` lists.
+For example, a chunk is written, a snapshot is taken, and 1 MiB is overwritten. Then `stored` is about 17 MiB,
+`allocated` is 16 MiB and `unshared` is about 1 MiB. The difference `stored - allocated` is the cost of the snapshots.
 """
 
 from __future__ import annotations
@@ -45,14 +46,7 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
         if (stack := layers.stacks.get(chunk)) is not None:
             work += _add_layered_chunk(found[owner], copyset, stack)
         elif copyset.chunks.exists(chunk):
-            usage = found[owner]
-            cuts = layers.volumes.get(owner)
-            usage.stored += CHUNK_SIZE
-            usage.allocated += CHUNK_SIZE
-            # The chunk has only its base, so every snapshot counts as including it. A clone may still read it through a
-            # deleted snapshot. A volume without `cuts` has neither snapshots nor clones in this copyset.
-            if cuts is None or (not cuts.live and not layers.has_clones(chunk)):
-                usage.unshared += CHUNK_SIZE
+            _add_plain_chunk(found[owner], copyset, chunk, owner)
         work += 1
         if work >= _WORK_PER_STEP:
             work = 0
@@ -60,45 +54,68 @@ async def measure(copyset: Copyset, volume: int) -> dict[int, VolumeUsage]:
     for owner, usage in found.items():
         # A writer that makes up a snapshot number causes a snapshot that takes space and that the MDS does not know.
         # The MDS finds and removes such snapshots by this field.
-        if (cuts := layers.volumes.get(owner)) is not None and cuts.is_unannounced:
-            usage.unannounced_sn = cuts.sn
+        if (snapshots := layers.volumes.get(owner)) is not None and snapshots.is_unannounced:
+            usage.unannounced_sn = snapshots.sn
     return found
 
 
+def _add_plain_chunk(usage: VolumeUsage, copyset: Copyset, chunk: int, volume: int) -> None:
+    """Add a chunk that has only its base, because it has not changed since its volume's first snapshot, if any."""
+    usage.stored += CHUNK_SIZE
+    usage.allocated += CHUNK_SIZE
+    snapshots = copyset.layers.volumes.get(volume)
+    # Every existing snapshot counts as including the chunk, and a clone may still read it through a deleted one.
+    is_shared = snapshots is not None and (bool(snapshots.live) or copyset.layers.has_clones(chunk))
+    if not is_shared:
+        usage.unshared += CHUNK_SIZE
+
+
 def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) -> int:
-    """Add a chunk's files to the usage of its volume, and return how much work that was."""
-    base = CHUNK_SIZE if copyset.chunks.exists(stack.chunk) else 0
+    """Add a chunk's files to the usage of its volume. Return an estimate of the work, which only paces `measure`."""
+    has_base = copyset.chunks.exists(stack.chunk)
+    base_size = CHUNK_SIZE if has_base else 0
     last_snapshot = copyset.layers.last_snapshot(stack)
     unshared = 0
     for layer in stack.layers:
-        size = base if layer.file == stack.chunk else layer.size
+        size = base_size if layer.file == stack.chunk else layer.size
         usage.stored += size
         # No snapshot can refer to a layer that was created after it.
         if layer.birth > last_snapshot:
             unshared += size
     usage.unshared += unshared
-    # This estimate of the CPU time only decides when `measure` pauses.
     work = 4 + len(stack.layers) // 3
-    # A shortcut for the common case, with the same result as the code below. Without an origin, nothing is shared.
-    # `data` is the mask of a layer's blocks that are not zeros. Nothing hides those of the newest layer, so if it has
-    # any, the chunk has present contents of its own and needs its base.
-    if base and stack.origin is None and stack.layers and stack.layers[-1].data:
-        usage.allocated += base
+    # A shortcut for the common case, with the same result as the code below. A layer has no data only after discards.
+    top_layer_has_data = bool(stack.layers and stack.layers[-1].data)
+    if has_base and top_layer_has_data and stack.origin is None:
+        usage.allocated += CHUNK_SIZE
         return work
-    # Otherwise, find out from which volume each block of the present contents is read.
     owners = _owners_of_source_files(copyset, stack)
-    visible: defaultdict[int, int] = defaultdict(int)
+    bytes_by_volume = _present_bytes_by_volume(copyset, stack, owners)
+    own_bytes = bytes_by_volume.pop(stack.volume, 0)
+    for owner, size in bytes_by_volume.items():
+        usage.shared[owner] = usage.shared.get(owner, 0) + size
+    usage.allocated += _size_without_snapshots(has_base=has_base, own_bytes=own_bytes, unshared=unshared)
+    return 4 * work + 2 * len(owners)
+
+
+def _present_bytes_by_volume(copyset: Copyset, stack: LayerStack, owners: dict[int, int]) -> dict[int, int]:
+    """Return how much of a chunk's present contents is read from the files of each volume, including its own."""
+    # Each value has one bit for each block.
+    blocks_by_volume: defaultdict[int, int] = defaultdict(int)
     for file, blocks in copyset.layers.locate(stack.chunk, stack.volume, PRESENT, ALL_BLOCKS):
         if copyset.chunks.exists(file):
-            visible[owners.get(file, stack.volume)] |= blocks
-    own = visible.pop(stack.volume, 0).bit_count() * BLOCK_SIZE
-    for owner, blocks in visible.items():
-        usage.shared[owner] = usage.shared.get(owner, 0) + blocks.bit_count() * BLOCK_SIZE
-    # Without snapshots, the chunk's own blocks would be merged into its base, if it has one, and take that whole file.
-    # Otherwise only the blocks themselves count. But what is not `allocated` is blamed on snapshots, so the files that
-    # no snapshot includes must count in full. They can exceed `own`: a layer with one block also has a header.
-    usage.allocated += base if base and own else min(CHUNK_SIZE, max(own, unshared))
-    return 4 * work + 2 * len(owners)
+            blocks_by_volume[owners.get(file, stack.volume)] |= blocks
+    return {volume: blocks.bit_count() * BLOCK_SIZE for volume, blocks in blocks_by_volume.items()}
+
+
+def _size_without_snapshots(*, has_base: bool, own_bytes: int, unshared: int) -> int:
+    """Return the `allocated` size of a chunk whose present contents read `own_bytes` from its volume's own files."""
+    if has_base and own_bytes:
+        # Those blocks would be merged into the base, which takes a whole chunk.
+        return CHUNK_SIZE
+    # A clone with one written block has 4 KiB of its own, but its layer file also has a header. No snapshot is to blame
+    # for that, so the files that no snapshot includes count in full.
+    return min(CHUNK_SIZE, max(own_bytes, unshared))
 
 
 def _owners_of_source_files(copyset: Copyset, stack: LayerStack) -> dict[int, int]:

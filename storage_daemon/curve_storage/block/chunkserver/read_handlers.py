@@ -1,0 +1,238 @@
+"""Serve the reads of clients at the copyset's leader.
+
+A read must see every committed write. The leader's *lease* guarantees that without contacting other members, and
+otherwise a *read barrier* waits until it is true. A read is answered directly in the handler if the lease is valid and
+the data is in the page cache. Only a read that must wait for a barrier, the disk or another replica gets a task.
+
+`request.identity` holds the claims of the client's token, and is None if the server requires no tokens. A handler calls
+`request.reserve_reply` before it reads any data, which limits the memory that unread replies can take.
+
+A *view* is what a read asks for: one of the volume's snapshots, or its PRESENT contents. If the volume has had
+snapshots or is a clone, a view of a chunk is assembled from several files, its *layers*. The *unrestored* blocks of a
+volume that is being restored are still only in the backup, so a read of them is refused.
+"""
+
+from __future__ import annotations
+
+from time import perf_counter
+from typing import Final
+
+from curve_storage.aio.tasks import gather_all
+from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT
+from curve_storage.block.chunkserver.copyset.replicated_state import fenced_error
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
+from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
+from curve_storage.block.chunkserver.handler_context import HandlerContext, check_extent, has_layers
+from curve_storage.block.chunkserver.integrity.layered_read import locate, read_view, read_view_into
+from curve_storage.block.chunkserver.integrity.repair import Repairer
+from curve_storage.block.chunkserver.integrity.verified_read import (
+    read,
+    read_cached,
+    read_into,
+)
+from curve_storage.block.chunkserver.statistics import IoStatistics
+from curve_storage.consensus.api import Buffer
+from curve_storage.errors import (
+    ChunkNotExist,
+    DiskFailed,
+    InvalidArgument,
+)
+from curve_storage.wire.messages import (
+    MAX_PAYLOAD,
+    ChunkMeta,
+    Extent,
+    MessageType,
+    VectorMeta,
+    unpack_chunk,
+    unpack_vector,
+)
+from curve_storage.wire.server import Request
+from curve_storage.wire.token import VOLUME
+
+MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
+
+
+class ReadHandlers:
+    """The handlers for single and batched reads."""
+
+    def __init__(self, context: HandlerContext, repairer: Repairer, statistics: IoStatistics) -> None:
+        self._context = context
+        self._host = context.host
+        self._disk = context.disk
+        self._repairer = repairer
+        self._statistics = statistics
+
+    def _check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+        """Check a read's token and epoch, and return its copyset. Leadership is left to the caller."""
+        if request.identity is not None:
+            if meta.sn:
+                request.identity.check_snapshot(meta.volume, _view(meta))
+            else:
+                request.identity.check(VOLUME, meta.volume, write=False)
+        copyset = self._context.copyset(meta.group)
+        _check_epoch(copyset, meta)
+        return copyset
+
+    def read(self, request: Request) -> None:
+        started = perf_counter()
+        meta = unpack_chunk(request.meta)
+        check_extent(meta.offset, meta.length, MAX_READ_LENGTH)
+        copyset = self._check_reader(request, meta)
+        request.reserve_reply(meta.length)
+        leased = self._host.lease_valid(meta.group)
+        if leased:
+            data = self.read_without_waiting(copyset, meta)
+            if data is not None:
+                request.reply(b"", data)
+                self._statistics.record_read(meta.length, perf_counter() - started, 1)
+                return
+        else:
+            # Refuse another volume's chunk at once if that needs no disk. The slow path checks again in any case.
+            self._context.check_chunk(copyset, meta.chunk, meta.volume, wait=False)
+            if not copyset.leader:
+                raise self._context.not_leader_error(meta.group)
+        self._context.spawn(request, self._read_slow_path(request, copyset, meta, started, leased))
+
+    def read_without_waiting(self, copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
+        """Read and verify a range of a chunk, or return None if that would wait for the disk or another replica."""
+        if not self._context.check_chunk(copyset, meta.chunk, meta.volume, wait=False):
+            return None
+        if copyset.allocations.unrestored:
+            copyset.allocations.check_restored(meta.chunk, meta.offset, meta.length)
+        try:
+            if has_layers(copyset, meta):
+                return _read_view_cached(copyset, meta)
+            return read_cached(copyset, meta.chunk, meta.offset, meta.length)
+        except DiskFailed as error:
+            self._disk.failed(error)
+            raise
+
+    async def _read_slow_path(
+        self, request: Request, copyset: Copyset, meta: ChunkMeta, started: float, leased: bool
+    ) -> None:
+        if not leased:
+            await self._host.read_barrier(meta.group)
+            # The entries that were applied during the barrier may have fenced this reader.
+            _check_epoch(copyset, meta)
+        data = await self.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
+        request.reply(b"", data)
+        self._statistics.record_read(meta.length, perf_counter() - started, 1)
+
+    async def read_range(
+        self, copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int
+    ) -> Buffer:
+        """Read a range of one of the volume's chunks, verifying checksums and repairing bad blocks.
+
+        Raises PermissionDenied for another volume's chunk, and ChunkNotExist if the range has no data, among others.
+        """
+        volume = meta.volume
+        await copyset.chunks.prefetch(chunk, copyset.context.io)
+        self._context.check_chunk(copyset, chunk, volume)
+        if copyset.allocations.unrestored:
+            copyset.allocations.check_restored(chunk, offset, length)
+        data: Buffer
+        if has_layers(copyset, meta):
+            blocks = mask_of(offset, length)
+            data = await read_view(copyset, chunk, volume, _view(meta), blocks, self._repairer, self._host.read_barrier)
+        else:
+            data = await read(copyset, chunk, offset, length, self._repairer)
+        self._context.check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
+        return data
+
+    # ---- Batches
+
+    def read_vector(self, request: Request) -> None:
+        """Serve a batch of reads in one reply. Chunks that were never written read as zeros."""
+        started = perf_counter()
+        meta, extents = unpack_vector(request.meta)
+        total = 0
+        for _, _, offset, length in extents:
+            check_extent(offset, length, MAX_READ_LENGTH)
+            total += length
+        if total > MAX_READ_LENGTH:
+            raise InvalidArgument(
+                f"the batch reads {total} bytes, but at most {MAX_READ_LENGTH} are allowed", todo="Split the request"
+            )
+        copyset = self._check_reader(request, meta)
+        leased = self._host.lease_valid(meta.group)
+        if not leased and not copyset.leader:
+            raise self._context.not_leader_error(meta.group)
+        request.reserve_reply(total)
+        target = memoryview(read_buffer(total))
+        # The extents that cannot be read without waiting, each with its position in `target`.
+        remaining: list[tuple[Extent, int]] = []
+        start = 0
+        for extent in extents:
+            chunk, _, offset, length = extent
+            is_checked = self._context.check_chunk(copyset, chunk, meta.volume, wait=False)
+            if not (
+                leased and is_checked and self._read_into(copyset, meta, chunk, offset, target[start : start + length])
+            ):
+                remaining.append((extent, start))
+            start += length
+        if remaining:
+            self._context.spawn(
+                request, self._read_remaining(request, copyset, meta, target, remaining, started, len(extents), leased)
+            )
+            return
+        request.reply(b"", target, flush=True)
+        self._statistics.record_read(total, perf_counter() - started, len(extents))
+
+    def _read_into(self, copyset: Copyset, meta: VectorMeta, chunk: int, offset: int, target: memoryview) -> bool:
+        if copyset.allocations.unrestored:
+            copyset.allocations.check_restored(chunk, offset, len(target))
+        try:
+            if has_layers(copyset, meta):
+                return read_view_into(copyset, chunk, meta.volume, _view(meta), offset, target)
+            return read_into(copyset, chunk, offset, target)
+        except DiskFailed as error:
+            self._disk.failed(error)
+            raise
+
+    async def _read_remaining(
+        self,
+        request: Request,
+        copyset: Copyset,
+        meta: VectorMeta,
+        target: memoryview,
+        remaining: list[tuple[Extent, int]],
+        started: float,
+        count: int,
+        leased: bool,
+    ) -> None:
+        """Concurrently read the extents that need the disk or another replica into `target`, then reply."""
+        if not leased:
+            await self._host.read_barrier(meta.group)
+            _check_epoch(copyset, meta)
+
+        async def fill(extent: Extent, start: int) -> None:
+            chunk, _, offset, length = extent
+            try:
+                target[start : start + length] = await self.read_range(copyset, meta, chunk, offset, length)
+            except ChunkNotExist:
+                target[start : start + length] = bytes(length)
+
+        await gather_all([fill(*each) for each in remaining])
+        # Under load, the replies of this iteration of the event loop share one system call.
+        request.reply(b"", target, flush=len(self._context.tasks) == 1)
+        self._statistics.record_read(len(target), perf_counter() - started, count)
+
+
+def _view(meta: ChunkMeta | VectorMeta) -> int:
+    """Return the snapshot that a read asks for, or PRESENT. A read sends the snapshot's number plus 1 as `sn`."""
+    return meta.sn - 1 if meta.sn else PRESENT
+
+
+def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
+    """Do what `read_cached` does for a snapshot, or for a volume that has layers."""
+    if not locate(copyset, meta.chunk, meta.volume, _view(meta), mask_of(meta.offset, meta.length)):
+        raise ChunkNotExist("the range has no data", where=f"chunk {meta.chunk}")
+    target = memoryview(read_buffer(meta.length))
+    return target if read_view_into(copyset, meta.chunk, meta.volume, _view(meta), meta.offset, target) else None
+
+
+def _check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
+    # A snapshot never changes, so a new attachment of its volume does not fence its readers.
+    if meta.epoch < copyset.writers.epoch(meta.volume) and not meta.sn:
+        raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
