@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
 from crc32c import crc32c
@@ -46,6 +47,27 @@ _HOLDER_PING_TIMEOUT: Final = 2.0
 _SERVICE_PING_TIMEOUT: Final = 0.4
 """Seconds in which a new connection to the Service must answer a ping before another one is tried."""
 _SERVICE_PINGS: Final = 8
+
+
+@dataclass(slots=True)
+class _Hop:
+    """One try of a request at one server.
+
+    Attributes:
+        holder: The server, or None if the hop goes to the Service.
+        is_redirected: Whether the previous hop has named `holder`. Otherwise it is remembered from an earlier request.
+        was_connected: Whether `channel` was already connected when the hop began.
+        timeout: The client's timeout in seconds when the hop began.
+        is_pinging: Whether the hop waits for the reply to a ping, and has not sent the request itself yet.
+    """
+
+    holder: ObjectServerHolder | None
+    is_redirected: bool
+    address: str
+    channel: Channel
+    was_connected: bool
+    timeout: float
+    is_pinging: bool = False
 
 
 class ObjectServerClient:
@@ -134,86 +156,94 @@ class ObjectServerClient:
     async def _attempt(
         self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
-        """Send a request to the active object server, following redirects, and return the reply's payload.
-
-        Each round of the loop is one *hop*, which goes to `holder` or, if that is None, to the Service. Its outcome
-        decides what follows:
-
-        - A reply ends the attempt, and the next request goes the same way.
-        - NotLeader leads to the holder that it names, or back to the Service if it names none.
-        - A broken connection or an unanswered ping leads back to the Service, unless this was a new connection to the
-          Service already.
-        - A timeout of the request itself ends the attempt, and gives the next one twice the time.
-        """
-        if self._holder and not self._channels.channel(self._holder.address).connected:
-            # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
-            # fail.
-            gone = self._holder
-            self._holder = None
-            await self._channels.drop(gone.address)
+        """Send a request to the holder, in as many hops as it takes to find it, and return the reply's payload."""
+        await self._forget_exited_holder()
         holder = self._holder
+        is_redirected = False
         hops_left = _MAX_HOPS
-        # Whether the previous hop has named `holder`, as opposed to its being remembered from an earlier request.
-        redirected = False
         while True:
-            address = holder.address if holder else self._address
             hops_left -= 1
-            if self._suspect_holder and not holder:
-                await self._connect_to_service()
-            channel = self._channels.channel(address)
-            timeout = self._timeout
-            relay = asyncio.get_running_loop().time() < self._relay_until
-            was_connected = channel.connected
-            # The request names the holder, so that another server that has taken over its address refuses it.
-            meta = encode(replace(object_request, holder=holder, suspect_holder=self._suspect_holder, relay=relay))
-            pinging = redirected and not was_connected
+            hop = await self._begin_hop(holder, is_redirected=is_redirected)
             try:
-                # Ping first, so that an unreachable holder does not cost the full timeout.
-                if pinging:
-                    await channel.call(protocol.PING, b"", timeout=_HOLDER_PING_TIMEOUT)
-                    pinging = False
-                reply = await channel.call(kind, meta, payload, timeout=max(timeout, min_timeout))
+                return await self._send(hop, kind, object_request, payload, min_timeout)
             except NotLeader as error:
-                # Another process has the holder's address now, or the holder cannot open the volume.
-                if redirected and not error.leader:
-                    self._suspect_holder = True
-                # Drop the connection, because a new one may lead to another server. Only a connection through the
-                # Service to a standby that knows the holder is kept, since that standby may have to relay requests.
-                if holder or not error.leader:
-                    await self._drop_connection(holder, channel)
+                await self._on_refused(hop, error)
                 if not hops_left:
                     raise
+                # Go to the holder that the error names, or back to the Service if it names none.
                 holder = protocol.get_redirect_target(error)
-                redirected = holder is not None
             except (Unavailable, DeadlineExceeded) as error:
-                # An error of the connection names its address. Any other was returned by the server, so the connection
-                # works.
-                if error.where != address:
+                # An error of the connection names its address. Any other was returned by the server.
+                if error.where != hop.address:
                     raise
-                self._suspect_holder = True
-                timed_out = isinstance(error, DeadlineExceeded)
-                # After a redirect, the standby that sent it is known to be reachable while the holder is not. After a
-                # timeout, the link to the holder may be broken in the same way. Relaying avoids that link.
-                if timed_out or redirected:
-                    self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
-                # From here on, `timed_out` means that the request itself timed out. A ping has a short timeout of its
-                # own, and its failure is treated as a broken connection.
-                timed_out = timed_out and not pinging
-                # The server's machine may have failed silently, and its host name may now resolve to another one.
-                if timed_out:
-                    self._timeout = min(2 * timeout, _MAX_TIMEOUT)
-                if timed_out or holder:
-                    await self._drop_connection(holder, channel)
-                # Going back to the Service helps only if this attempt went to a holder or used an old connection.
-                if timed_out or not hops_left or not (holder or was_connected):
+                should_try_service = await self._on_connection_failed(hop, error)
+                if not (should_try_service and hops_left):
                     raise
                 holder = None
-                redirected = False
-            else:
-                self._holder = holder
-                self._suspect_holder = False
-                self._timeout = TIMEOUT
-                return reply.payload
+            is_redirected = holder is not None
+
+    async def _forget_exited_holder(self) -> None:
+        """Forget a holder whose connection has closed. Connecting to its address could take seconds to fail."""
+        holder = self._holder
+        if holder and not self._channels.channel(holder.address).connected:
+            self._holder = None
+            await self._channels.drop(holder.address)
+
+    async def _begin_hop(self, holder: ObjectServerHolder | None, *, is_redirected: bool) -> _Hop:
+        if self._suspect_holder and not holder:
+            await self._connect_to_service()
+        address = holder.address if holder else self._address
+        channel = self._channels.channel(address)
+        return _Hop(holder, is_redirected, address, channel, was_connected=channel.connected, timeout=self._timeout)
+
+    async def _send(
+        self, hop: _Hop, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
+    ) -> memoryview:
+        """Send a request to the server of a hop. If it succeeds, the next request goes the same way."""
+        relay = asyncio.get_running_loop().time() < self._relay_until
+        # The request names the holder, so that another server that has taken over its address refuses it.
+        meta = encode(replace(object_request, holder=hop.holder, suspect_holder=self._suspect_holder, relay=relay))
+        # Ping a new holder first, so that an unreachable one does not cost the full timeout.
+        if hop.is_redirected and not hop.was_connected:
+            hop.is_pinging = True
+            await hop.channel.call(protocol.PING, b"", timeout=_HOLDER_PING_TIMEOUT)
+            hop.is_pinging = False
+        reply = await hop.channel.call(kind, meta, payload, timeout=max(hop.timeout, min_timeout))
+        self._holder = hop.holder
+        self._suspect_holder = False
+        self._timeout = TIMEOUT
+        return reply.payload
+
+    async def _on_refused(self, hop: _Hop, error: NotLeader) -> None:
+        """Handle the answer of a server that is not the holder. `error.leader` is set if it knows the holder."""
+        # Another process has the holder's address now, or the holder cannot open the volume.
+        if hop.is_redirected and not error.leader:
+            self._suspect_holder = True
+        # A standby that knows the holder may have to relay requests, so the connection to it is kept. Any other is
+        # dropped, because a new one may lead to a better server.
+        is_informed_standby = hop.holder is None and bool(error.leader)
+        if not is_informed_standby:
+            await self._drop_connection(hop)
+
+    async def _on_connection_failed(self, hop: _Hop, error: CurveError) -> bool:
+        """Handle a broken connection or a timeout, and return whether another hop through the Service may help."""
+        self._suspect_holder = True
+        is_timeout = isinstance(error, DeadlineExceeded)
+        # After a redirect, the standby that sent it is known to be reachable while the holder is not. After a timeout,
+        # the link to the holder may be broken in the same way. Relaying avoids that link.
+        if is_timeout or hop.is_redirected:
+            self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
+        if is_timeout and not hop.is_pinging:
+            # The request itself has timed out, which ends the attempt. The next one gets more time and a new
+            # connection, because the machine may have failed silently, and its host name may now lead to another.
+            self._timeout = min(2 * hop.timeout, _MAX_TIMEOUT)
+            await self._drop_connection(hop)
+            return False
+        if hop.holder:
+            await self._drop_connection(hop)
+            return True
+        # The hop went to the Service already, so only a new connection instead of an old one can make a difference.
+        return hop.was_connected
 
     async def _connect_to_service(self) -> None:
         """Connect to a responsive object server behind the Kubernetes Service, by pinging over several new connections.
@@ -238,8 +268,8 @@ class ObjectServerClient:
                     return
             self._next_search = loop.time() + TIMEOUT
 
-    async def _drop_connection(self, holder: ObjectServerHolder | None, channel: Channel) -> None:
+    async def _drop_connection(self, hop: _Hop) -> None:
         # A concurrent request may have found a new holder meanwhile, which must not be forgotten.
-        if self._holder == holder:
+        if self._holder == hop.holder:
             self._holder = None
-        await self._channels.drop(channel.address, channel)
+        await self._channels.drop(hop.channel.address, hop.channel)

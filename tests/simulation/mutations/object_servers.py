@@ -35,7 +35,9 @@ def standbys_take_over_untested(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A standby does not forward the requests of a client that cannot reach the active server", OBJECTS, "client")
 def standbys_do_not_forward(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(FailoverBackend, "_route", lambda self, request: self._ensure_active(doubt=request.suspect_holder))
+    patch.setattr(
+        FailoverBackend, "_route", lambda self, request: self._ensure_active(probe_holder=request.suspect_holder)
+    )
 
 
 @mutation("An object is acknowledged before its index entry is in the journal", OBJECTS, "crashes")
