@@ -37,15 +37,18 @@ HOT = {
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index record recovery relocation segment shared_log writer",
-    "fs.client": "admission filesystem handles lock_delegations locks open_file write_budget",
+    "fs.client": "admission filesystem handle_bits handles kernel_view lock_delegations locks open_file page_cache"
+    " unlinked_files write_budget write_errors",
     "fs.client.data": "extents reader slice_ranges staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",
-    "fs.client.write_behind": "client lease lease_policy leased_inodes removals small_files",
+    "fs.client.write_behind": "acquisition client entry_fetching lease lease_policy lease_table leased_inodes"
+    " lost_changes recovery removals small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled leases preallocation"
     " slices zeroing",
-    "fs.mount": "directory_statistics fuse_ops kernel_cache pending_replies privileges recent_listings replies",
+    "fs.mount": "cached_names directory_statistics fuse_ops invalidation_poller kernel_cache lock_ops metadata_replies"
+    " pending_replies privileges readdir recent_listings replies xattr_ops",
     "fuse": "abi buffers dispatch old_kernels replies request session statistics",
     "model": "cluster_clock",
     "objectstore": "direct_reader",

@@ -15,7 +15,7 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import dump, lifecycle, quotas
-from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metadata.partition import decode_inode

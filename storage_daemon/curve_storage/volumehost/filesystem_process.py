@@ -24,7 +24,7 @@ import msgspec
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.mount.mount import FilesystemMount, LostMountOperations
 from curve_storage.fuse.abi import Opcode

@@ -25,7 +25,7 @@ from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.client.read_cache import cache as read_cache
 from curve_storage.fs.client.read_cache import lease as read_lease
 from curve_storage.fs.client.read_cache import policy as read_policy
-from curve_storage.fs.client.write_behind import client, lease, lease_policy
+from curve_storage.fs.client.write_behind import acquisition, client, entry_fetching, lease, lease_policy, lease_table
 from curve_storage.fs.metadata.ops import read_leases
 from curve_storage.fs.metaserver import (
     daemon,  # noqa: F401  # Only modules that are already loaded get patched.
@@ -219,7 +219,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(slice_ranges, "MIN_DIRECT_LENGTH", 0)
         patch_servers(patch)
         patch_maintenance(patch, world)
-        _override(patch, world.lease_settings, client, lease, lease_policy)
+        _override(patch, world.lease_settings, acquisition, client, entry_fetching, lease, lease_policy, lease_table)
         _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, read_requests)
         _override(patch, world.delegation_settings, lock_delegations)
         patch.setattr(lock_delegations._Delegation, "store", stored_locks)

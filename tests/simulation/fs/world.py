@@ -12,7 +12,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.cache import retained
-from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cipher import SLICE, FileCipher
 from curve_storage.fs.client.read_cache.cache import ReadCache
 from curve_storage.fs.metaserver.config import MetaServerConfig

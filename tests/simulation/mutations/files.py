@@ -17,9 +17,11 @@ from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.locks import LockManager
 from curve_storage.fs.client.read_cache.lease import ReadLease
+from curve_storage.fs.client.unlinked_files import UnlinkedFiles
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease
+from curve_storage.fs.client.write_behind.lost_changes import LostChanges
 from curve_storage.fs.metadata import keys, partition, queries, sessions
 from curve_storage.fs.metadata.ops import attributes, content, leases, locks, preallocation, read_leases, slices
 from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictError, Partition
@@ -255,7 +257,7 @@ def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A rejected journal is discarded without an error", FILES, "stale lease")
 def rejected_journals_are_not_reported(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(WriteBehindClient, "_record_loss", lambda self, nodes: None)
+    patch.setattr(LostChanges, "record", lambda self, nodes: None)
 
 
 # --- read leases ------------------------------------------------------------------------------------------------------
@@ -287,7 +289,7 @@ def preallocated_writes_are_charged(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Removing an open file frees its quota", FILES, "quotas")
 def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Filesystem, "_charge_if_open", _nothing)
+    patch.setattr(UnlinkedFiles, "charge_if_open", _nothing)
 
 
 @mutation("A lease is granted more space and inodes than the quota has left", FILES, "quotas")

@@ -18,8 +18,9 @@ from curve_storage.client.sequence import SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cache.cached_file import CacheOwner
-from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta import client as partitions

@@ -9,6 +9,9 @@ kernel is therefore recorded in the mount's state directory (open handles, stagi
 process continues. None of it is synced: a power failure loses what the application had not synced.
 
 - `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
+- `handle_bits`: what a handle encodes. `write_errors`: how applications learn that writes were dropped.
+- `page_cache`, `kernel_view`: when the kernel must drop its cached pages.
+- `unlinked_files`: keeps files that are unlinked but open charged to their quota.
 - `lock_delegations`: grants the locks of a busy file without asking the metaservers.
 - `background`: session renewal and periodic flushes.
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.

@@ -153,7 +153,7 @@ class StagingAdmission:
         if self._cache is not None and now >= self._limit_expires:
             self._limit_expires = now + _HEADROOM_CHECK_SECONDS
             with suppress(OSError):
-                self._limit = MAX_STAGED_BYTES if self._cache.has_room() else MIN_STAGED_BYTES
+                self._limit = MAX_STAGED_BYTES if self._cache.files.has_room() else MIN_STAGED_BYTES
         return self._limit
 
     def _take_disk_space(self, account: _Account, quota_dir: int, size: int) -> bool:

@@ -137,7 +137,7 @@ class BackgroundTasks:
             reply = await self._metadata.query(inos[0], FindUnlinked(inos[first : first + MAX_PAGE_ITEMS]))
             if reply.unlinked:
                 await self._metadata.execute(inos[0], RenewSession(reply.unlinked))
-                self._filesystem.open_unlinked.update(reply.unlinked)
+                self._filesystem.unlinked.charged.update(reply.unlinked)
                 # The file may have been closed while the requests were in flight.
                 for ino in reply.unlinked:
-                    await self._filesystem.uncharge_if_closed(ino)
+                    await self._filesystem.unlinked.uncharge_if_closed(ino)

@@ -38,6 +38,7 @@ from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data.object_io import ReadInto, SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile, open_staging_file
+from curve_storage.fs.client.kernel_view import KernelView
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.metadata.ops.journaled import changes_content
@@ -70,6 +71,7 @@ class OpenFile:
         staged_since: The monotonic time of the oldest staged write.
         capabilities_checked_at: The inode's `change` counter when the file was last checked for Linux file
             capabilities, which a write must remove.
+        kernel_view: What the kernel knows of the file, which tells whether its cached pages are outdated.
         flushing: Held during a flush, and during changes that must be ordered with flushes.
         releasing: Held while a handle is released, so that exactly one release is the last, and no new lock overtakes
             it.
@@ -92,16 +94,7 @@ class OpenFile:
         self.users = 0
         self.staged_since = 0.0
         self.capabilities_checked_at = -1
-        # The next five fields tell whether the kernel's cached pages of the file are outdated. They are only stored
-        # here: the modules `filesystem` and `locks` maintain them.
-        self.page_versions: dict[int, int] = {}
-        """For each handle, the content version that the kernel's cached pages are known to have."""
-        self.kernel_size = 0
-        """The file size up to which the kernel's cached pages are known to hold content and not zero padding."""
-        self.kernel_stamp = (0, 0)
-        """The mtime and the content version in the attributes that the kernel has last fetched."""
-        self.announced_version = -1
-        """The content version that the kernel last learned of, from an open, a GETATTR reply or its own change."""
+        self.kernel_view = KernelView()
         self.refreshed_at = float("-inf")
         """The monotonic time at which the inode was last fetched because this mount granted a file lock by itself.
 
@@ -457,24 +450,18 @@ class OpenFile:
         """Take note of the inode that a change by this mount has produced, and return it adjusted for staged writes.
 
         `by_the_kernel` means that the change created a new content version and that the kernel's cached pages include
-        it. The versions that the kernel is known to have then advance, but only from the one just before. If another
-        mount has made a change in between, they stay behind, so that the pages are later found to be outdated.
+        it.
         """
         assert inode is not None
         if by_the_kernel:
-            if self.announced_version == inode.version - 1:
-                self.announced_version = inode.version
-            for handle, version in self.page_versions.items():
-                # Pages that were current before this change are current after it.
-                if version == inode.version - 1:
-                    self.page_versions[handle] = inode.version
+            self.kernel_view.on_own_change(inode.version)
         self._on_changed(inode)
         return self.local_view(inode)
 
     def _discard(self) -> None:
         self._current = None
         # The kernel's pages contain the dropped writes, so they match no committed version.
-        self.page_versions.clear()
+        self.kernel_view.page_versions.clear()
         while self.staging_files:
             self.staging_files.pop().remove()
 

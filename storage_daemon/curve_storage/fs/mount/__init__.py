@@ -4,8 +4,11 @@ Most of the subtlety lies in the kernel's caches. The kernel cannot know what ot
 what it has cached, and invalidates that when the metaserver reports a change.
 
 - `mount`: the lifecycle of one mount in one data process.
-- `fuse_ops`, `replies`: decode requests and encode replies.
-- `kernel_cache`: the names and attributes that the kernel has cached, and their invalidation.
+- `fuse_ops`: the request handlers. Those for listings, extended attributes and locks are in `readdir`, `xattr_ops` and
+  `lock_ops`.
+- `metadata_replies`, `replies`: encode replies.
+- `kernel_cache`, `cached_names`: the attributes and names that the kernel has cached, and their invalidation.
+- `invalidation_poller`: receives invalidations from the metaservers.
 - `recent_listings`: answers repeated listings and lookups of missing names.
 - `pending_replies`: finds out when the kernel has processed a reply.
 - `moved_directories`: keeps `..` correct in a directory that another mount has moved.

@@ -18,7 +18,6 @@ import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,8 +27,9 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, FailedPrecondition, Unavailable
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.cache import retained
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cache.cached_file import CacheOwner
-from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.cipher import FileCipher
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
@@ -38,6 +38,7 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
+from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.summary import (
     DirectReadSummary,
@@ -180,7 +181,7 @@ class FilesystemMount:
         # The recovery releases the leases of earlier processes, but the kernel may still cache replies that were given
         # under them. The mount must therefore be ready to receive invalidations before the recovery starts.
         kernel_cache = KernelCache(filesystem, inherited=self._grant.generation > 1)
-        self._remote.watch_invalidations = partial(kernel_cache.watch, self._remote)
+        self._remote.watch_invalidations = InvalidationPoller(filesystem, kernel_cache, self._remote).watch
         await self._recover_first_partition()
         filesystem.start(cache.run())
         return FilesystemOperations(filesystem, kernel_cache, mount_point)

@@ -1,20 +1,23 @@
 """Tell the kernel the new location of a directory that another mount has moved.
 
 The kernel resolves `..` from its own tree of directories, without asking the mount. It moves a directory in that tree
-only when the directory is looked up under its new path. The mount therefore makes that lookup itself (`_follow`), and
-delays a reply to the kernel until it is done. A *thread* below is the ID of the application thread that made a request.
+only when the directory is looked up under its new path. Where that does not happen by itself, the mount *relocates* the
+directory: it looks up the new path from a child process, and delays its reply to the application until that is done.
 
-Case 1: no application looks up the new path, for example because the moved directory is its working directory. To
-resolve `..`, the kernel still checks the permissions of the moved directory, and so requests its attributes.
-`before_attributes` delays that reply.
+Suppose that another mount has moved /a/d to /b/d. There are two such situations:
 
-Case 2: an application does look up the new path, but as part of its own rename between two directories:
+Nobody looks up /b/d. For example, d is the working directory of an application, which opens `..`. The kernel checks the
+permissions of d for that, and so requests its attributes. The mount relocates d before it replies.
 
-1. The rename holds the kernel's rename lock. The kernel needs the same lock to move the directory in its tree, so the
-   lookup fails. `before_entry` has seen that lookup, and remembers the directory in `_found`.
-2. The kernel repeats the application's system call once. Before it takes the lock, it looks up the new parent of the
-   moved directory, or requests that parent's attributes.
-3. `_follow_child` delays that reply. The lock is free, so the mount's own lookup succeeds.
+The lookup of /b/d fails, because an application makes it as part of `rename("/b/d", "/c/e")`:
+
+1. That system call holds the kernel's rename lock, which the kernel also needs in order to move d in its tree. The
+   mount sees the lookup, remembers d for the calling thread, and invalidates the attributes of b.
+2. The kernel repeats the failed system call once. Before it takes the lock again, it must look up b or request its
+   attributes.
+3. The mount relocates d before it replies to that request. The lock is free, so this succeeds.
+
+`thread` is the ID of the application thread that has made a request.
 """
 
 from __future__ import annotations
@@ -51,39 +54,36 @@ class MovedDirectories:
         self._mount_point = os.fsencode(mount_point or "")
         self._lookups: dict[int, asyncio.Task[None]] = {}
         self._processes = asyncio.Semaphore(_MAX_PROCESSES)
-        self._found: dict[int, Inode] = {}
-        """For each thread, the moved directory that its last lookup has found."""
+        self._moved_by_thread: dict[int, Inode] = {}
+        """For each thread, the moved directory that it has last looked up."""
 
     async def before_entry(self, thread: int, directory: Inode) -> None:
-        """Before a lookup is answered, detect whether the directory has moved, and help the kernel to relocate it.
-
-        If it has moved, the attributes of its new parent are invalidated, so that a repeated call must ask the mount
-        about that parent. This gives the mount the chance to look up the new path first. Call this before `parents` is
-        updated.
-        """
-        # Case 2, step 3: `directory` may be the new parent of one that an earlier lookup has found.
-        await self._follow_child(thread, directory)
-        # Case 2, step 1: `directory` itself may have moved.
-        if self._mount_point and self.parents.get(directory.ino, directory.parent) != directory.parent:
-            if len(self._found) >= _MAX_THREADS:
-                del self._found[next(iter(self._found))]
-            self._found[thread] = directory
-            self._files.kernel.invalidate_attributes(directory.parent)
+        """Prepare the reply to a lookup that has found a directory. Call it before `parents` is updated."""
+        await self._relocate_remembered_child(thread, parent=directory)
+        self._remember_if_moved(thread, directory)
 
     async def before_attributes(self, thread: int, directory: Inode) -> None:
-        """Before a directory's attributes are sent, look up its current path if another mount may have moved it.
-
-        That makes the kernel update its location. The same is done for a moved subdirectory that the thread has just
-        found.
-        """
+        """Prepare the reply to a request for a directory's attributes."""
         if self.may_have_moved(directory):
-            await self._follow(directory)
-        await self._follow_child(thread, directory)
+            await self._relocate(directory)
+        await self._relocate_remembered_child(thread, parent=directory)
 
-    async def _follow_child(self, thread: int, directory: Inode) -> None:
-        """If the thread has just found a moved child of `directory`, make the kernel move that child."""
-        if thread in self._found and self._found[thread].parent == directory.ino:
-            await self._follow(self._found.pop(thread))
+    def _remember_if_moved(self, thread: int, directory: Inode) -> None:
+        """Step 1: if a thread has looked up a moved directory, make the kernel ask about the new parent again."""
+        parent_in_kernel = self.parents.get(directory.ino, directory.parent)
+        if not self._mount_point or parent_in_kernel == directory.parent:
+            return
+        if len(self._moved_by_thread) >= _MAX_THREADS:
+            del self._moved_by_thread[next(iter(self._moved_by_thread))]
+        self._moved_by_thread[thread] = directory
+        self._files.kernel.invalidate_attributes(directory.parent)
+
+    async def _relocate_remembered_child(self, thread: int, *, parent: Inode) -> None:
+        """Step 3: if a thread asks about the new parent of the directory from step 1, relocate that directory."""
+        child = self._moved_by_thread.get(thread)
+        if child is not None and child.parent == parent.ino:
+            del self._moved_by_thread[thread]
+            await self._relocate(child)
 
     def may_have_moved(self, directory: Inode) -> bool:
         """Return whether the kernel may still have a directory cached under a parent from which it has been moved.
@@ -94,7 +94,7 @@ class MovedDirectories:
         is_movable = directory.links > 0 and directory.ino not in (ROOT_INO, directory.quota_dir)
         return bool(self._mount_point) and is_movable and self.parents.get(directory.ino) != directory.parent
 
-    async def _follow(self, directory: Inode) -> None:
+    async def _relocate(self, directory: Inode) -> None:
         """Make the kernel move a directory to its present path.
 
         The wait is limited, because the call that needs the directory's attributes may hold a lock on that path. The

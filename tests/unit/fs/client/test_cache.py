@@ -18,9 +18,10 @@ import pytest
 
 from curve_storage.errors import NoSpace, Unavailable
 from curve_storage.fs.client import admission, open_file
-from curve_storage.fs.client.cache import cached_file, disk_cache
+from curve_storage.fs.client.cache import cache_directory, cached_file, disk_cache
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cache.cached_file import CacheOwner
-from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data import object_io
 from curve_storage.fs.protocol import warmup
 from curve_storage.fs.protocol.model import CHUNK_SIZE, OBJECT_SIZE, PIECE_SIZE, Inode
@@ -230,7 +231,7 @@ async def test_write_does_not_wait_for_whole_cache_to_be_evicted(tmp_path: Path,
     cache = DiskCache(tmp_path, CacheLimits(64 * MiB, 0), CacheOwner())
     inodes = [await put(cache, node, PIECE_SIZE) for node in range(1, 101)]
     # This has the same effect as another program that fills the disk.
-    cache._limits = CacheLimits(64 * MiB, 1.0)
+    cache.files.limits = CacheLimits(64 * MiB, 1.0)
     async with asyncio.TaskGroup() as tasks:
         background = tasks.create_task(cache.run())
         if noticed_by == "read":
@@ -257,7 +258,7 @@ async def test_unused_files_are_closed_but_stay_cached(tmp_path: Path, monkeypat
 
 
 async def test_number_of_cached_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_cache, "MAX_FILES", 2)
+    monkeypatch.setattr(cache_directory, "MAX_FILES", 2)
     large = DiskCache(tmp_path / "cache", CacheLimits(64 * MiB, 0), CacheOwner())
     for node in (1, 2, 3):
         await put(large, node)
@@ -289,7 +290,7 @@ async def test_only_a_warm_up_adds_a_large_file_if_the_store_is_in_the_cluster(w
         assert (world.node in cache) == (number < 3)
     assert await mount.read() == bytes(MiB)
     assert not cache._pending_bytes and not cache.used
-    await mount.requests._warmer.serve(world.node, warmup.encode_request("fetch", 0))
+    await mount.requests.xattrs._warmer.serve(world.node, warmup.encode_request("fetch", 0))
     await mount.write(b"new", 0, os.O_DSYNC)
     fetched = gets_of(mount)
     assert await mount.read() == b"new".ljust(MiB, b"\0") and not fetched

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.client.cache import cached_file, retained
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, ContentStamp
-from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB

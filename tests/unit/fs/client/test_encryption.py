@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cache.cached_file import CacheOwner
-from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.cipher import SLICE, FileCipher, decrypted_size
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.protocol.model import ENCRYPTION_UNIT, OBJECT_SIZE, PIECE_SIZE, Inode, encrypted_size

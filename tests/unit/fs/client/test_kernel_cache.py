@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 
 from curve_storage.clock import ManualClock
-from curve_storage.fs.mount.kernel_cache import UNCACHED_NAMES_SECONDS, UNCACHED_REPLIES, KernelCache
+from curve_storage.fs.mount.cached_names import UNCACHED_NAMES_SECONDS
+from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
+from curve_storage.fs.mount.kernel_cache import UNCACHED_REPLIES, KernelCache
 from curve_storage.fs.mount.pending_replies import KernelReply
 from curve_storage.fs.protocol.model import ROOT_INO, Inode
 from curve_storage.fs.protocol.requests.attributes import SetXattr
@@ -156,7 +158,7 @@ async def test_starved_thread_does_not_keep_other_names_in_memory(mount: Mount) 
         mount.clock.advance(HOLD_SECONDS / 2)
         mount.cache._pending.check()
         mount.cache.cache_name(DIRECTORY, b"%d" % number, FILE + 1, mount.begin(thread=THREAD + 1))
-    assert len(mount.cache._names) < 5
+    assert len(mount.cache.names._names) < 5
 
 
 async def test_name_is_expired_although_a_listing_has_shown_its_new_inode(mount: Mount) -> None:
@@ -173,7 +175,7 @@ async def test_names_that_wait_for_a_directory_lock_do_not_block_its_holder(worl
     files.kernel.expire_names = lambda _: unlocked.wait()
     expiring = [asyncio.create_task(files.expire_names([])) for _ in range(40)]
     try:
-        await asyncio.wait_for(asyncio.create_task(files._drop_pages(world.node)), 10)
+        await asyncio.wait_for(asyncio.create_task(files.pages._drop_pages(world.node)), 10)
     finally:
         unlocked.set()
     await asyncio.gather(*expiring)
@@ -186,7 +188,7 @@ async def test_changed_inode_is_not_cached_for_some_replies(mount: Mount) -> Non
 
 
 async def test_old_kernel_waits_for_the_timeout_and_then_caches_no_names(mount: Mount) -> None:
-    mount.cache.can_expire_names = False
+    mount.cache.names.can_expire = False
     assert mount.look_up() == CACHE_SECONDS
     assert await mount.seconds_to_invalidate() == pytest.approx(HOLD_SECONDS)
     assert (mount.notified, mount.look_up(ROOT_INO)) == ([FILE], 0)
@@ -236,8 +238,9 @@ async def test_mount_acknowledges_invalidations_and_stops_polling_when_idle(moun
         return InvalidationsReply(attributes=[FILE], term=3, number=9) if len(polls) == 1 else InvalidationsReply()
 
     metadata: Any = SimpleNamespace(query_partition=query, calls=SimpleNamespace(fatal_error=None))
+    poller = InvalidationPoller(mount.files, mount.cache, metadata)
     for _ in range(2):
-        mount.cache.watch(metadata, ROOT_INO)
+        poller.watch(ROOT_INO)
     await asyncio.gather(*mount.tasks)
     assert polls == [WatchInvalidations(), WatchInvalidations(3, 9)]
 

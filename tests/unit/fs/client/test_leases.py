@@ -115,7 +115,7 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
     world.wait(int(LEASE_TTL) + 1)
     await other.make(work, b"winner")
     if refused_before_crash:
-        (lease,) = one.behind._leases
+        (lease,) = one.behind._leases.all
         lease._abandoned = True  # The journal stays, as it does while the kernel still waits for a reply.
         one.link.up.set()
         await lease.release()
@@ -256,7 +256,7 @@ async def test_series_of_removals_leases_the_following_files_unless_they_are_loc
     # Listings show the newest entry first.
     for number in range(39, 14, -1):
         await one.do(work, Remove(work, b"%d" % number, False, 1))
-    (lease,) = one.behind._leases
+    (lease,) = one.behind._leases.all
     assert [_stored_lease(world, file) == lease.id for file in files[11:14]] == [True, False, True]
     await other.write(files[13], b"written")
     assert (await one.behind.query(files[13], GetInode(files[13]))).inode.size == len(b"written")
@@ -442,7 +442,7 @@ async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mo
         await one.make(work, name)
     await one.do(work, Rename(work, b"first", shared, b"first", 1))
     await other.make(shared, b"other")
-    one.behind._policy._paused_until = float("-inf")
+    one.behind._acquirer.policy._paused_until = float("-inf")
     await one.do(work, Rename(work, b"second", shared, b"second", 1))
     assert not _stored_lease(world, shared)
 
@@ -452,7 +452,7 @@ async def test_slow_lease_release_delays_next_lease_so_that_waiter_is_served(mou
     other = await mount(2, take_leases=False)
     fresh = await other.make(ROOT_INO, b"fresh", DIRECTORY)
     work = await one.busy_in(b"a")
-    (lease,), now = one.behind._leases, one.behind.clock.monotonic()
+    (lease,), now = one.behind._leases.all, one.behind.clock.monotonic()
     one.behind.clock = SimpleNamespace(monotonic=lambda: now)
     listing = asyncio.create_task(other.names(work))
     while not lease.ending:
@@ -476,7 +476,7 @@ async def test_mount_continues_after_journal_of_valid_lease_is_rejected(mount: M
     await one.behind.sync(work)
     one.link.up.clear()
     node = await one.make(work, b"refused")
-    other.behind._contexts[0].ino_pool._ranges.insert(0, range(node, node + 1))
+    other.behind._acquirer._contexts[0].ino_pool._ranges.insert(0, range(node, node + 1))
     await other.behind.sync(await other.make(elsewhere, b"thief"))
     one.link.up.set()
     with pytest.raises(OSError) as raised:
@@ -491,7 +491,7 @@ async def test_late_journal_does_not_conflict_with_command_of_same_mount(mount: 
     outside = await other.make(ROOT_INO, b"outside", DIRECTORY)
     await other.make(outside, b"moved")
     work = await one.busy_in(b"a")
-    one.behind._policy.on_ineffective(outside, one.behind.clock.monotonic() + 60)
+    one.behind._acquirer.policy.on_ineffective(outside, one.behind.clock.monotonic() + 60)
     one.link.up.clear()
     moving = asyncio.create_task(one.do(outside, Rename(outside, b"moved", work, b"moved", 1)))
     for _ in range(10):
@@ -580,12 +580,12 @@ async def test_lost_write_is_reported_again_if_process_dies_before_replying(moun
 
 async def test_negative_lookups_count_toward_lease_memory(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "curve_storage.fs.client.write_behind.client._MAX_PREFETCHED_NAMES", 0
+        "curve_storage.fs.client.write_behind.entry_fetching._MAX_PREFETCHED_NAMES", 0
     )  # This simulates a directory that is too large to prefetch.
     one = await mount(1)
     await one.busy_in(b"a")
     await one.make(ROOT_INO, b"in the root")
-    (lease,) = one.behind._leases
+    (lease,) = one.behind._leases.all
     before = lease.memory_estimate
     for number in range(100):
         await one.behind.query(ROOT_INO, Lookup(ROOT_INO, b"%0200d" % number), expected=(errno.ENOENT,))
@@ -609,8 +609,8 @@ async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_me
         await one.make(old, b"without a question")
         await one.make(old, b"%d" % (count - 1))
         for name in names:
-            assert one.behind._lease_of(old).inodes.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
-    assert sum(lease.memory_estimate for lease in one.behind._leases) >= count * 200
+            assert one.behind._leases.find(old).inodes.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
+    assert sum(lease.memory_estimate for lease in one.behind._leases.all) >= count * 200
 
 
 def test_lease_backoff_grows_for_contended_directory() -> None:

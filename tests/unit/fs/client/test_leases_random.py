@@ -70,7 +70,7 @@ async def test_write_behind_gives_same_results_as_synchronous_mode(mount: Mount,
     rival = await mount(2)
     plain = await mount(3, take_leases=False)
     for client in (holder, rival):
-        client.behind._policy.should_acquire = lambda *_: True
+        client.behind._acquirer.policy.should_acquire = lambda *_: True
     tops = [await plain.make(ROOT_INO, name, DIRECTORY) for name in (b"behind", b"in step")]
     rngs = random.Random(seed), random.Random(seed)
     for number in range(400):
@@ -99,7 +99,7 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
     for generation in range(1, 10, 2):
         for session in (1, 2):
             clients[session] = await mount(session, generation)
-            clients[session].behind._policy.should_acquire = lambda *_: rng.random() < 0.8
+            clients[session].behind._acquirer.policy.should_acquire = lambda *_: rng.random() < 0.8
         top = queries.execute(world.engine, RequestHeader(1, 1, 0), GetQuotaDirectory(b"claim")).quota_dir.ino
         tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
         for _ in range(rng.randrange(300)):

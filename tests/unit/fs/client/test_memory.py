@@ -82,7 +82,7 @@ async def test_only_a_deleted_file_is_forgotten_when_the_kernel_drops_it(world: 
         await mount.requests._move(new_request(world), ROOT_INO, ROOT_INO, [b"new", b"file"], 0)
     # Until the kernel drops the inode, a delayed reply to one of its requests must not hide the write.
     assert mount.files.local_view(before).size == 4
-    hints = (mount.files._cached_versions, mount.requests.directories._quota_dirs)
+    hints = (mount.files.pages._released_versions, mount.requests.directories._quota_dirs)
     assert all(world.node in each for each in hints)
 
     mount.requests.forget(world.node, 1)

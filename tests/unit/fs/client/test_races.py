@@ -23,7 +23,6 @@ from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fuse import abi
-from curve_storage.fuse.request import Request
 
 
 async def killed(_: Command) -> None:
@@ -215,7 +214,7 @@ async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int)
 
     one.calls.before = signal
     body = memoryview(abi.LK_IN.pack(handle, handle, 0, MAX_INT64, kind, 0, abi.LK_FLOCK, 0))
-    call = asyncio.create_task(one.requests._setlkw(Request(0, False, 0, 0, 0), world.node, body))
+    call = asyncio.create_task(one.requests.locks.setlk(world.node, body, wait=True))
     await asyncio.wait([call])
     assert call.cancelled() == (kind == fcntl.F_WRLCK)
     await other.lock(others)

@@ -14,7 +14,7 @@ import pytest
 
 from curve_storage.errors import NoSpace
 from curve_storage.fs.client import admission, open_file
-from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
@@ -134,7 +134,7 @@ async def test_staged_bytes_are_limited_across_files(
     monkeypatch.setattr(admission, limit, 2 * MiB)
     world.cache_size = MiB
     mount = world.mount(1)
-    mount.files.cache._limits = CacheLimits(0, free)
+    mount.files.cache.files.limits = CacheLimits(0, free)
     for number in range(8):
         await write_to(world, mount, await another_file(world, mount, b"%d" % number), bytes(MiB // 2))
     staged = sum(path.stat().st_size for path in (world.folder / "mount1" / "staged").iterdir())

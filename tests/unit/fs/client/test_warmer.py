@@ -65,7 +65,7 @@ async def test_check_counts_the_cached_part_of_a_file(node: Node, world: Any, pi
 
 async def test_warmup_replaces_corrupt_data(node: Node, world: Any) -> None:
     await node.warm_up()
-    os.pwrite(node.mount.files.cache.find(world.node).descriptor, b"damage", 10)
+    os.pwrite(node.mount.files.cache.files.find(world.node).descriptor, b"damage", 10)
     await node.warm_up()
     gets = gets_of(node.mount)
     assert await node.mount.read() == DATA and not gets

@@ -2,7 +2,8 @@
 
 The cache holds only committed data, identified by its version, so it can be discarded at any time.
 
-- `disk_cache`: lookup, filling and eviction. `cached_file` and `encrypted_file` are the formats of one file.
+- `disk_cache`: lookup and filling. `cache_directory`: space limits and eviction.
+- `cached_file`, `encrypted_file`: the formats of one file.
 - `retained`: keeps the cache of an ended mount for the next mount on the node.
 - `warmer`: fills the cache on request.
 """

@@ -13,7 +13,8 @@ import os
 import msgspec
 
 from curve_storage.aio import eager
-from curve_storage.fs.client.cache.disk_cache import MAX_FILES, DiskCache
+from curve_storage.fs.client.cache.cache_directory import MAX_FILES
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.meta.client import MetadataClient
@@ -50,7 +51,7 @@ class CacheWarmer:
             # A new reader does not read ahead, so it cannot displace what was read ahead for applications.
             content = ContentReader(ino, self._metadata, self._objects)
             inode = await content.refresh()
-            capacity = self._cache.capacity()
+            capacity = self._cache.files.capacity()
             # The size is reported as 0 for anything that the cache does not store, such as a file that fits inline.
             size = inode.size if inode.is_file and inode.size > INLINE_LIMIT else 0
             end = min(start + RANGE_BYTES[action], size)

@@ -1,0 +1,118 @@
+"""Receive the inodes that other mounts have changed, and acknowledge them once the kernel has stopped using them.
+
+The leader of a partition delays its reply to a change until every mount that may have cached the inode has acknowledged
+an *invalidation*. A mount gets those through a long poll, which it keeps open only while its kernel may cache something
+from that partition: until HOLD_SECONDS after its last request there. The leader numbers its invalidations, and each
+poll acknowledges those that have been received, except for the inodes that it lists as unfinished:
+
+    Poll    number=0                    Reply    number=1, attributes=[7, 8]
+    Poll    number=1, unfinished=[8]    The change of inode 7 can complete.
+    Poll    number=1                    The change of inode 8 can complete.
+
+A partition is addressed by one of its inode numbers, `partition_ino`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.repeat import StopRepeating, repeat
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.mount.kernel_cache import KernelCache
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, WatchInvalidations
+from curve_storage.telemetry import logs
+
+_SLOW_INVALIDATION_SECONDS: Final = 0.05
+"""Seconds after which an invalidation continues in the background, so that it does not delay later ones."""
+_RETRY_SECONDS: Final = 0.25
+
+_log = logs.get("files")
+
+
+class _PollState:
+    """How far a mount has followed the invalidations of one partition.
+
+    Attributes:
+        term: The Raft term of the leader that sent the latest invalidation.
+        number: The number of that invalidation.
+        tasks: The invalidations that the leader does not know to be finished, each with its remaining inodes.
+    """
+
+    def __init__(self) -> None:
+        self.term = 0
+        self.number = 0
+        self.tasks: dict[asyncio.Task[None], set[int]] = {}
+
+
+class InvalidationPoller:
+    """Polls the partitions that a mount uses, and applies their invalidations to `cache`."""
+
+    def __init__(self, filesystem: Filesystem, cache: KernelCache, metadata: MetadataClient) -> None:
+        self._files = filesystem
+        self._cache = cache
+        self._metadata = metadata
+        self._now = filesystem.clock.monotonic
+        self._watch_until: dict[int, float] = {}
+        """For each partition that is being polled, until when that must continue."""
+
+    def watch(self, partition_ino: int) -> None:
+        """Poll a partition during the next HOLD_SECONDS. Call it for each request whose reply the kernel may cache."""
+        is_watching = partition_ino in self._watch_until
+        self._watch_until[partition_ino] = self._now() + HOLD_SECONDS
+        if not is_watching:
+            self._files.start(self._poll(partition_ino))
+
+    async def _poll(self, partition_ino: int) -> None:
+        poll = partial(self._poll_once, partition_ino, _PollState())
+        await repeat(
+            "kernel invalidations",
+            poll,
+            interval=0.0,
+            retry=Backoff(_RETRY_SECONDS, _RETRY_SECONDS),
+            log=_log,
+            failure="failed to invalidate metadata in the kernel; changes by other mounts wait until it expires",
+        )
+        del self._watch_until[partition_ino]
+
+    async def _poll_once(self, partition_ino: int, state: _PollState) -> None:
+        if self._metadata.calls.fatal_error is not None:
+            raise StopRepeating
+        # The kernel caches these inodes for longer than the leader assumes, so each poll reminds the leader of them.
+        late_inos = self._cache.late_inodes(partition_ino)
+        may_be_cached = bool(late_inos) or self._now() < self._watch_until[partition_ino]
+        if not (may_be_cached or state.tasks):
+            raise StopRepeating
+        try:
+            await self._acknowledge_and_receive(partition_ino, state, late_inos)
+        except (Exception, asyncio.CancelledError):
+            # A failed invalidation must not be acknowledged. Term 0 is no leader's, so the next poll acknowledges
+            # nothing, and the leader sends all unacknowledged ones again.
+            state.term = 0
+            state.number = 0
+            if self._metadata.calls.fatal_error is not None:
+                raise StopRepeating from None
+            raise
+
+    async def _acknowledge_and_receive(self, partition_ino: int, state: _PollState, late_inos: list[int]) -> None:
+        """Send one poll, and start to apply the invalidation in its reply."""
+        for finished in [task for task in state.tasks if task.done()]:
+            del state.tasks[finished]
+            finished.result()
+        unfinished = [ino for inos in state.tasks.values() for ino in inos]
+        query = WatchInvalidations(term=state.term, number=state.number, unfinished=unfinished, late=late_inos)
+        reply = await self._metadata.query_partition(partition_ino, query)
+        # Each leader restarts the numbering of invalidations.
+        if reply.term != state.term:
+            state.term = reply.term
+            state.number = 0
+        # The number is 0 if the poll has ended without an invalidation.
+        if reply.number:
+            state.number = reply.number
+            remaining = {*reply.attributes, *reply.names}
+            invalidation = self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))
+            state.tasks[invalidation] = remaining
+            await asyncio.wait([invalidation], timeout=_SLOW_INVALIDATION_SECONDS)
