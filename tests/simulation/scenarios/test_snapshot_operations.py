@@ -19,7 +19,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.snapshots.admission import LONG_CHAIN
+from curve_storage.mds.snapshots.chains import LONG_CHAIN
 from curve_storage.mds.snapshots.pending_clones import PendingClones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
