@@ -292,17 +292,18 @@ spec:
               tls:
                 description: Encryption and authentication of the cluster's traffic.
                 properties:
-                  enabled:
-                    default: true
-                    description: Use mutual TLS between all daemons and clients. The operator issues and renews
-                      the certificates
-                    type: boolean
-                    x-kubernetes-validations:
-                    - message: tls.enabled cannot change on a running cluster
-                      rule: self == oldSelf
+                  mode:
+                    default: Encrypt
+                    description: All connections are authenticated with mutual TLS. AuthenticateOnly then leaves
+                      the data unencrypted, and is for networks that encrypt already. The condition TlsModeApplied
+                      shows the progress of a change
+                    enum:
+                    - Encrypt
+                    - AuthenticateOnly
+                    type: string
                 type: object
                 default:
-                  enabled: true
+                  mode: Encrypt
               credentials:
                 description: Any change replaces both CAs, all certificates and the token keys within minutes. The
                   condition CredentialsReplaced shows the progress
@@ -1113,9 +1114,6 @@ spec:
             - message: 'the cluster would store nothing: set storage for block volumes, metaserver for file systems,
                 or both'
               rule: has(self.storage) || has(self.metaserver)
-            - message: 'encryption needs tls.enabled: without TLS, whoever reaches the MDS could get the keys of
-                volumes'
-              rule: '!has(self.encryption) || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled'
             - message: storage cannot be added to or removed from an existing cluster. Revert the change; a cluster
                 without data can be deleted and recreated
               rule: has(self.storage) == has(oldSelf.storage)

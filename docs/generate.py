@@ -445,7 +445,7 @@ SPEC_TEXTS = {
     "name": "Name of the pool",
     "replicas": "Number of replicas",
     "scatterWidth": "Minimum number of other chunkservers with which each one shares copysets",
-    "tls": "Encryption between the daemons",
+    "tls": "Encryption of the traffic between daemons and clients",
     "region": "Region of the bucket",
     "logLevel": "debug, info, warning or error",
 }

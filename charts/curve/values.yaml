@@ -118,6 +118,9 @@ cluster:
       # If you name no storage, each node uses half of the free space in /var/lib/curve/<namespace>_<name>/disk0, but
       # leaves at least a fifth of that disk free. In production, list your own devices instead.
       directories: []
+    # If the network encrypts all traffic between pods, this saves CPU time by leaving the data unencrypted (see
+    # docs/how-to/secure-a-cluster.md). You can change it at any time. The default is Encrypt.
+    # tls: {mode: AuthenticateOnly}
 
   labels: {}
   annotations: {}

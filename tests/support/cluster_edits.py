@@ -196,7 +196,7 @@ EDITS = (
         for key in ("replicas", "zones", "copysets")
     ),
     Edit("storage.pools[].local", [{"name": "default"}, {"name": "local", "local": True}], why="it has no disks yet"),
-    Edit("tls.enabled", False, "tls.enabled cannot change"),
+    Edit("tls.mode", "AuthenticateOnly", why="running processes read it, and close the connections that it affects"),
     Edit("dataDir", "/srv/curve", "the data directory cannot change"),
     Edit("dataDir", "/var/lib/curve", why="what it is when none is given"),
 )  # fmt: skip

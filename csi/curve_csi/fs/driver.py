@@ -22,7 +22,7 @@ def _controller(
 ) -> tuple[ControllerService, list[BackgroundTask]]:
     backend = FilesystemBackend(cluster)
     background_tasks: list[BackgroundTask] = []
-    if options.publish and cluster.config.tls is not None:
+    if options.publish:
         kube = KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True))
         background_tasks.append(MountAccessPublisher(kube, cluster.mds, options.driver).run)
     return ControllerService(backend, options.driver), background_tasks

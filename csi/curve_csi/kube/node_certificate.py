@@ -25,7 +25,7 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import PermissionDenied
+from curve_storage.errors import ConfigError, PermissionDenied
 from curve_storage.rpc.caller_identity import Caller, CallerRole
 from curve_storage.rpc.channel import read_pem
 from curve_storage.telemetry import logs, metrics
@@ -99,8 +99,7 @@ class _SignerRefused(PermissionDenied):
 class NodeCertificate:
     """Keeps this node's certificate valid.
 
-    The `client` argument is the path of the client configuration, which says whether the cluster uses TLS and where its
-    CA bundle is.
+    The `client` argument is the path of the client configuration, which says where the cluster's CA bundle is.
     """
 
     def __init__(
@@ -155,8 +154,11 @@ class NodeCertificate:
         """
         tls = load_client_config(self._client, {}).tls
         if tls is None:
-            self.problem = None
-            return True
+            raise ConfigError(
+                "cannot request a node certificate: the client configuration has no section `tls`",
+                where=str(self._client),
+                todo="Use the client ConfigMap that the operator has created",
+            )
         held, private_pem = node_certificate.read(self._directory)
         ca_bundle = read_pem(tls.ca)
         current_problem = self._update_status(held, private_pem, ca_bundle)

@@ -563,10 +563,11 @@ class Credentials(ApiModel):
 class Tls(ApiModel):
     """Encryption and authentication of the cluster's traffic."""
 
-    enabled: bool = Field(
-        default=True,
-        description="Use mutual TLS between all daemons and clients. The operator issues and renews the certificates",
-        json_schema_extra=rules(rule(IMMUTABLE, "tls.enabled cannot change on a running cluster")),
+    mode: Literal["Encrypt", "AuthenticateOnly"] = Field(
+        default="Encrypt",
+        description="All connections are authenticated with mutual TLS. AuthenticateOnly then leaves the data "
+        "unencrypted, and is for networks that encrypt already. The condition TlsModeApplied shows the progress of a "
+        "change",
     )
 
 
@@ -578,10 +579,6 @@ class ClusterSpec(ApiModel):
             rule(
                 "has(self.storage) || has(self.metaserver)",
                 "the cluster would store nothing: set storage for block volumes, metaserver for file systems, or both",
-            ),
-            rule(
-                "!has(self.encryption) || !has(self.tls) || !has(self.tls.enabled) || self.tls.enabled",
-                "encryption needs tls.enabled: without TLS, whoever reaches the MDS could get the keys of volumes",
             ),
             rule(
                 "has(self.storage) == has(oldSelf.storage)",

@@ -52,7 +52,7 @@ async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, mem
     hosts = {name: pod.status.pod_ip for name in members for pod in observed.pods_of(name)}
     port = settings.etcd.client_port
     addresses_by_member = {name: join_address(host, port) for name, host in hosts.items() if host}
-    if not addresses_by_member or (settings.tls and not _secret(settings, observed)):
+    if not addresses_by_member or not _secret(settings, observed):
         return NO_ETCD
     found = await asyncio.gather(
         *(_query_member(settings, observed, address) for address in addresses_by_member.values())
@@ -173,8 +173,6 @@ def _secret(settings: ClusterSettings, observed: ObservedCluster) -> Secret | No
 def _channel(settings: ClusterSettings, observed: ObservedCluster, address: str) -> aio.Channel:
     # Connect directly and afresh, without the reconnection backoff of other channels. gRPC must not repeat a change.
     options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0), ("grpc.use_local_subchannel_pool", 1)]
-    if not settings.tls:
-        return aio.insecure_channel(address, options=options)
     files = (data(_secret(settings, observed), name) for name in ("ca.crt", "tls.key", "tls.crt"))
     # Members are reached by IP address. "localhost" is a name that every member's certificate contains.
     named = [*options, ("grpc.ssl_target_name_override", "localhost")]

@@ -57,20 +57,18 @@ class MdsConnection:
 
     async def cluster(self, settings: ClusterSettings, secret: Secret | None) -> Cluster:
         """Return the connection, reconnecting if the addresses or certificates have changed."""
-        files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}
+        files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")}
         key = (tuple(settings.mds_addresses), tuple(sorted(files.items())))
         if self._cluster is not None and key == self._key:
             return self._cluster
         if self._cluster is not None:
             await self._cluster.close()
-        tls = None
-        if settings.tls:
-            base = Path(self._directory.name)
-            for name, content in files.items():
-                path = base / name
-                path.touch(mode=0o600)
-                path.write_bytes(content)
-            tls = TlsFiles(ca=base / "ca.crt", cert=base / "tls.crt", key=base / "tls.key")
+        base = Path(self._directory.name)
+        for name, content in files.items():
+            path = base / name
+            path.touch(mode=0o600)
+            path.write_bytes(content)
+        tls = TlsFiles(ca=base / "ca.crt", cert=base / "tls.crt", key=base / "tls.key")
         self._cluster = Cluster(ClientConfig(mds=settings.mds_addresses, tls=tls), deadline=TIMEOUT)
         self._key = key
         return self._cluster

@@ -185,7 +185,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     if observed.etcd.known and (change or len(membership.voters) == 2):
         gate = gate or "the etcd membership is changing"
     secrets = [observed.get(Secret, settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
-    certified = not settings.tls or None not in secrets
+    certified = None not in secrets
     if not certified:
         gate = "their certificates must be issued first"
     done = plan_rollout(
@@ -344,7 +344,7 @@ def workload(settings: ClusterSettings, name: str, node: str, token: str = "", t
         peer_port=options.peer_port,
         claim=options.claim,
         directory=member_list.directory(settings, name),
-        tls=settings.tls_secret("etcd") if settings.tls else "",
+        tls=settings.tls_secret("etcd"),
     )
 
 
@@ -356,12 +356,11 @@ def command(settings: ClusterSettings, name: str, token: str = "") -> list[str]:
     rejects members with data of its predecessor.
     """
     etcd = settings.etcd
-    scheme = "https" if settings.tls else "http"
     flags: dict[str, Any] = {
         "name": name,
         "data-dir": "/var/lib/etcd/member",
-        "listen-peer-urls": f"{scheme}://0.0.0.0:{etcd.peer_port}",
-        "listen-client-urls": f"{scheme}://0.0.0.0:{etcd.client_port}",
+        "listen-peer-urls": f"https://0.0.0.0:{etcd.peer_port}",
+        "listen-client-urls": f"https://0.0.0.0:{etcd.client_port}",
         "listen-metrics-urls": "http://0.0.0.0:2381",
         "initial-advertise-peer-urls": settings.etcd_url(name, etcd.peer_port),
         "advertise-client-urls": settings.etcd_url(name, etcd.client_port),
@@ -374,11 +373,10 @@ def command(settings: ClusterSettings, name: str, token: str = "") -> list[str]:
         "heartbeat-interval": "200",
         "election-timeout": "2000",
     }
-    if settings.tls:
-        for prefix in ("", "peer-"):
-            flags[f"{prefix}cert-file"] = TLS["cert"]
-            flags[f"{prefix}key-file"] = TLS["key"]
-            flags[f"{prefix}trusted-ca-file"] = TLS["ca"]
-            flags[f"{prefix}client-cert-auth"] = "true"
+    for prefix in ("", "peer-"):
+        flags[f"{prefix}cert-file"] = TLS["cert"]
+        flags[f"{prefix}key-file"] = TLS["key"]
+        flags[f"{prefix}trusted-ca-file"] = TLS["ca"]
+        flags[f"{prefix}client-cert-auth"] = "true"
     flags.update(etcd.pods.config)
     return ["etcd", *(f"--{key}={value}" for key, value in flags.items())]

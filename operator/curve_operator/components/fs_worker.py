@@ -68,9 +68,8 @@ def _configuration(settings: ClusterSettings, desired: MetaserverSettings) -> st
         "mds": settings.mds_addresses,
         "http": f"0.0.0.0:{HTTP_PORT}",
         "log_level": settings.log_level,
+        "tls": daemon_config.TLS,
     }
-    if settings.tls:
-        config["tls"] = daemon_config.TLS
     return daemon_config.dump(daemon_config.merge(config, desired.worker.config))
 
 

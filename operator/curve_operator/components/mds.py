@@ -36,8 +36,6 @@ def parse_spec(reader: SpecReader) -> MdsSettings:
     encryption = reader.spec.encryption
     if mds.http_port == mds.port:
         reader.problems.append(f"mds.port and mds.httpPort are both {mds.port}: give two ports")
-    if encryption and not reader.spec.tls.enabled:
-        reader.problems.append("encryption needs tls.enabled, because the MDS sends keys to nodes: remove encryption")
     return MdsSettings(
         count=mds.count,
         port=mds.port,
@@ -153,7 +151,7 @@ def etcd_secret(settings: ClusterSettings) -> str:
     """Return the Secret with the client certificate for etcd, or "" if none is used."""
     if settings.etcd.external:
         return settings.etcd.external_secret
-    return settings.tls_secret(names.ETCD_CLIENT) if settings.tls else ""
+    return settings.tls_secret(names.ETCD_CLIENT)
 
 
 def etcd_configuration(settings: ClusterSettings, endpoints: list[str]) -> dict[str, Any]:
@@ -179,7 +177,6 @@ def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
     }
     if settings.mds.keys_secret:
         config["encryption_keys"] = ENCRYPTION_KEYS
-    if settings.tls:
-        # Without `require_role`, a certificate that names no role would count as an administrator's.
-        config |= {"tls": TLS, "require_role": True}
+    # Without `require_role`, a certificate that names no role would count as an administrator's.
+    config |= {"tls": TLS, "require_role": True}
     return dump(merge(config, settings.mds.pods.config))

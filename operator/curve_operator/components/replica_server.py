@@ -107,8 +107,7 @@ class ReplicaServers:
             config["chunk_files"] = {"size": slot.disk.size}
         elif slot.disk.percent:
             config["chunk_files"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_POOL_PERCENT)}%"}
-        if self.settings.tls:
-            config["tls"] = TLS
+        config["tls"] = TLS
         return daemon_config.dump(daemon_config.merge(config, self.pods.config))
 
     def workload(self, slot: Slot) -> Manifest:

@@ -210,9 +210,8 @@ def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, en
         # The MDS finds the service under its own key prefix, which `mds.config` may override.
         "etcd": merge({"etcd": mds.etcd_configuration(settings, endpoints)}, settings.mds.pods.config)["etcd"],
         "log_level": settings.log_level,
+        "tls": TLS,
     }
-    if settings.tls:
-        config["tls"] = TLS
     if desired.location:
         config["store"] = {"location": desired.location, "options": desired.store_options}
         config["metadata"] = {"interval": desired.metadata.interval_seconds, "keep": desired.metadata.keep}

@@ -39,10 +39,7 @@ def owner_json(settings: ClusterSettings, cluster_id: str, *, served: bool = Fal
 
 def client_yaml(settings: ClusterSettings) -> str:
     """Return the configuration file with which clients connect to the cluster."""
-    config: dict[str, Any] = {"mds": settings.mds_addresses}
-    if settings.tls:
-        config["tls"] = TLS
-    return dump(config)
+    return dump({"mds": settings.mds_addresses, "tls": TLS})
 
 
 ETCD_TOKEN_FLAG = "initial-cluster-token"

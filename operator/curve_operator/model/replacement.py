@@ -100,7 +100,8 @@ class CredentialsView:
     """Which pods have the cluster's credentials.
 
     Attributes:
-        pods: All pods of the namespace during a replacement. Otherwise only those on compromised nodes.
+        pods: All pods of the namespace during a replacement or a change of the TLS mode. Otherwise only those on
+            compromised nodes.
         reports: What each pod that has answered uses, by pod name.
     """
 

@@ -11,6 +11,7 @@ from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
 from curve_operator.model.replacement import DEFAULT_CREDENTIALS, CredentialSettings
 from curve_storage.model.pool_names import DEFAULT_POOL
+from curve_storage.startup.tls_mode import TlsMode
 
 
 @dataclass(frozen=True)
@@ -202,7 +203,7 @@ class ClusterSettings:
     pull_secrets: tuple[str, ...]
     nodes: tuple[str, ...]
     data_dir: str
-    tls: bool
+    tls_mode: TlsMode
     log_level: str
     confirm_deletion: bool
     wipe_data: bool
@@ -262,7 +263,7 @@ class ClusterSettings:
         return f"{member}-0.{self.etcd_service}.{self.namespace}.svc"
 
     def etcd_url(self, member: str, port: int) -> str:
-        return f"{'https' if self.tls else 'http'}://{self.etcd_host(member)}:{port}"
+        return f"https://{self.etcd_host(member)}:{port}"
 
     def mds_host(self, index: int) -> str:
         return f"{self.mds_service}-{index}.{self.mds_service}.{self.namespace}.svc"

@@ -14,6 +14,8 @@ DEFAULT_DATA_DIR = "/var/lib/curve"
 SYSTEM_DIRECTORIES = ("", "/etc", "/usr", "/var", "/proc", "/sys", "/dev", "/root", "/home")
 
 _SECTION = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*$")
+_AUTHENTICATION_KEYS = ("tls", "keyring", "require_role")
+"""The keys of a daemon's configuration through which an override could turn off authentication."""
 
 
 class SpecReader:
@@ -49,6 +51,12 @@ class SpecReader:
         for key, text in (entries or {}).items():
             if not _SECTION.match(key):
                 self.problems.append(f"{where}.config: {key!r} is not a valid key: use words joined by dots")
+                continue
+            if key.partition(".")[0] in _AUTHENTICATION_KEYS:
+                self.problems.append(
+                    f"{where}.config.{key}: the operator manages authentication: remove this key. To leave the data "
+                    "unencrypted, set tls.mode of the cluster"
+                )
                 continue
             try:
                 value = yaml.safe_load(text)

@@ -20,6 +20,7 @@ from curve_operator import names
 from curve_operator.model import daemon_config
 from curve_operator.model.settings import ClusterSettings, PodOptions
 from curve_storage.errors import InvalidArgument
+from curve_storage.startup import tls_mode
 
 # Use the C parser if available. It is ten times faster, which matters with hundreds of disks.
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -169,8 +170,12 @@ def config_map(settings: ClusterSettings, name: str, component: str, files: dict
 
 
 def client_config_map(settings: ClusterSettings) -> Manifest:
-    """Return the ConfigMap that the CSI driver and the volume host mount to find the cluster."""
-    return config_map(settings, settings.client_config, "client", {"client.yaml": daemon_config.client_yaml(settings)})
+    """Return the ConfigMap that the CSI driver and the volume host mount to find the cluster.
+
+    It also has the TLS mode. Since that is in no daemon's own configuration, a change restarts nothing.
+    """
+    files = {"client.yaml": daemon_config.client_yaml(settings), tls_mode.FILE_NAME: settings.tls_mode.value}
+    return config_map(settings, settings.client_config, "client", files)
 
 
 def projected_sources(
@@ -184,25 +189,23 @@ def projected_sources(
     if keyring:
         items = [{"key": "keyring.json", "path": "keyring/keyring.json"}]
         found.append({"secret": {"name": settings.keyring_secret, "items": items}})
-    if settings.tls:
-        found.append(
-            {
-                "secret": {
-                    "name": settings.tls_secret(component),
-                    "items": [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")],
-                }
-            }
-        )
-    return found
+    return [*found, *_tls_sources(settings, settings.tls_secret(component))]
 
 
 def administrator_sources(settings: ClusterSettings, config: str) -> list[dict[str, Any]]:
     """Return the sources of a projected volume with the ConfigMap `config` and the administrator's certificate."""
-    found: list[dict[str, Any]] = [{"configMap": {"name": config}}]
-    if settings.tls:
-        items = [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")]
-        found.append({"secret": {"name": settings.client_secret, "items": items}})
-    return found
+    return [{"configMap": {"name": config}}, *_tls_sources(settings, settings.client_secret)]
+
+
+def _tls_sources(settings: ClusterSettings, secret: str) -> list[dict[str, Any]]:
+    """Return the sources of the directory `tls`: the certificate in `secret`, and the cluster's TLS mode."""
+    files = [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")]
+    mode = [{"key": tls_mode.FILE_NAME, "path": f"tls/{tls_mode.FILE_NAME}"}]
+    # A pod need not wait for the mode, because it encrypts until the file exists.
+    return [
+        {"secret": {"name": secret, "items": files}},
+        {"configMap": {"name": settings.client_config, "items": mode, "optional": True}},
+    ]
 
 
 def with_quick_eviction(options: PodOptions) -> PodOptions:

@@ -46,6 +46,7 @@ _CHANGES = {
     ("CredentialsReplaced", "True"): "CredentialsReplaced",
     ("Reconciled", "True"): "ReconcileSucceeded",
     ("SpaceAvailable", "True"): "SpaceAvailable",
+    ("TlsModeApplied", "True"): "TlsModeApplied",
     ("ZonesSpread", "False"): "ZonesNotSpread",
     ("ZonesSpread", "True"): "ZonesSpread",
 }

@@ -12,6 +12,7 @@ from curve_operator.components import etcd
 from curve_operator.components.base import PlanContext
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
+from curve_operator.controllers.cluster.etcd_ca import plan_etcd_ca
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.etcd.member_sync import DATA_LOST_MESSAGE
 from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan
@@ -50,9 +51,17 @@ class FakeEtcd:
         self.foundings = 0
         self.plan = Plan()
         self._ids = 0
+        self._issue_certificates()
         self.run(3)
         world.resource["status"] = {"poolCreated": True, "clusterId": "c"}
         world.mds = MdsView(cluster_id="c", pools=(PoolView("default", 3, 1, 1, 1, 0),))
+
+    def _issue_certificates(self) -> None:
+        # The first reconcile creates the CA.
+        for _ in range(2):
+            plan = Plan()
+            plan_etcd_ca(self.world.settings, self.world.observed(), [], self.world.now, plan)
+            self.world.carry_out(plan)
 
     @property
     def voters(self) -> list[str]:

@@ -24,7 +24,7 @@ def start(make_world: Any) -> Any:
             "nodes": listed,
             "etcd": etcd,
         }
-        return FakeEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes))
+        return FakeEtcd(make_world(spec, nodes))
 
     return made
 

@@ -46,7 +46,7 @@ def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
             "nodes": listed,
             "etcd": etcd,
         }
-        return FakeEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes, zones))
+        return FakeEtcd(make_world(spec, nodes, zones))
 
     return made
 
@@ -67,7 +67,8 @@ def test_member_that_lost_its_data_is_replaced_immediately_without_restarting_ot
     assert steps(etcd) == ["remove", "add", "promote"] and B not in etcd.members
     assert etcd.running == etcd.data == set(etcd.voters) and etcd.foundings == 1
     assert [etcd.world.objects["StatefulSet", name]["metadata"]["generation"] for name in (A, C)] == [1, 1]
-    assert {name for _, name in etcd.world.objects} == {*etcd.members, "demo-etcd"} and not said(etcd)
+    remaining = {name for kind, name in etcd.world.objects if kind != "Secret"}
+    assert remaining == {*etcd.members, "demo-etcd"} and not said(etcd)
 
 
 def test_etcd_is_not_bootstrapped_again_when_all_members_lose_data(start: Any) -> None:

@@ -28,7 +28,7 @@ LOCAL = [names.chunkserver_name("demo", f"n{number}", "/local") for number in ra
 def settled() -> World:
     nodes = [*({"name": f"n{number}"} for number in range(4)), {"name": "n4", "directories": [{"path": "/d"}]}]
     storage = {"nodes": nodes, "directories": [DISK], "pools": POOLS}
-    world = World({"storage": storage, "etcd": {"count": 1}, "tls": {"enabled": False}}, nodes=5)
+    world = World({"storage": storage, "etcd": {"count": 1}}, nodes=5)
     for _ in range(4):
         world.step()
         world.run_all()

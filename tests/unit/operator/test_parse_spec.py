@@ -24,7 +24,7 @@ def read(spec: dict[str, Any], annotations: dict[str, str] | None = None) -> Clu
 def test_minimal_spec_gets_default_settings() -> None:
     settings = read({"storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}]}})
     assert settings.problems == settings.notes == ()
-    assert settings.tls
+    assert settings.tls_mode == "Encrypt"
     assert settings.etcd.image == DEFAULT_ETCD_IMAGE
     assert settings.data_dir == "/var/lib/curve"
     assert settings.mds_addresses[1] == "demo-mds-1.demo-mds.curve.svc:6700"
@@ -109,6 +109,10 @@ def test_listed_nodes_have_their_own_disks() -> None:
         ({"storage": {"pools": [{"name": "default", "replicas": 2, "zones": 3}]}}, "exceeds replicas"),
         ({"storage": {"nodes": [{"name": "a"}, {"name": "a"}]}}, "lists a twice"),
         ({"mds": {"config": {"a b": "1"}}}, "is not a valid key"),
+        ({"mds": {"config": {"tls": "null"}}}, "manages authentication"),
+        ({"mds": {"config": {"require_role": "false"}}}, "manages authentication"),
+        ({"storage": {"config": {"keyring": "null"}}}, "manages authentication"),
+        ({"storage": {"config": {"tls.ca": "/other"}}}, "manages authentication"),
         ({"mds": {"config": {"a": "{"}}}, "not valid YAML"),
         ({"mds": {"config": {"a": "2026-02-30"}}}, "not valid YAML"),
         ({"mds": {"config": {"heartbeat": "x", "heartbeat.offline_after": "9"}}}, "both as a value and as a section"),

@@ -63,14 +63,6 @@ def test_first_reconciles_create_all_certificate_and_keyring_secrets(world: Any)
     assert found == {f"demo-{name}" for name in wanted}
 
 
-def test_no_certificates_are_created_when_tls_is_disabled(make_world: Any) -> None:
-    world = make_world({"tls": {"enabled": False}, "storage": {"nodeSelector": {}, "directories": [{"path": "/d"}]}})
-    for _ in range(3):
-        world.step()
-    assert {name for kind, name in world.objects if kind == "Secret"} == {"demo-keyring"}
-    assert "tls" not in world.objects["ConfigMap", "demo-client"]["data"]["client.yaml"]
-
-
 def test_external_etcd_creates_no_etcd_objects(make_world: Any) -> None:
     spec = {
         "etcd": {"endpoints": ["https://e1:2379"], "tlsSecretName": "etcd-client"},

@@ -105,12 +105,6 @@ def test_keyring_is_mounted_only_into_the_service_and_the_mds(world: Any, tmp_pa
     assert config.allow_plain_backups
 
 
-def test_encryption_without_tls_is_refused(world: Any) -> None:
-    world.resource["spec"].update(encryption={"secretName": "master-keys"}, tls={"enabled": False})
-    (problem,) = world.settings.problems
-    assert "encryption needs tls.enabled" in problem
-
-
 def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tmp_path: Path) -> None:
     start(world, tmp_path, backup={"s3": S3})
     world.objects["StatefulSet", NAME]["status"]["readyReplicas"] = 0

@@ -95,7 +95,11 @@ http
 - configMap:
     name: {{ .root.Values.cluster.name }}-client
     items: [{key: client.yaml, path: client.yaml}]
-# This Secret does not exist if the cluster runs without TLS.
+- configMap:
+    name: {{ .root.Values.cluster.name }}-client
+    optional: true
+    items: [{key: tls-mode, path: tls/tls-mode}]
+# The client Secret lacks two of these keys.
 - secret:
     name: {{ .root.Values.cluster.name }}-{{ .secret }}-tls
     optional: true

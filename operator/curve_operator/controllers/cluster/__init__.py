@@ -12,5 +12,5 @@ stopped at any point.
 
 `parse_spec` converts the resource to `ClusterSettings`. `dependents` and `path_conflicts` add to the observed state.
 The remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `replacement` (new
-keys after a leak), `backup`, `etcd_cleanup`, `deletion_blockers` and `deletion`.
+keys after a leak), `tls_mode`, `backup`, `etcd_cleanup`, `deletion_blockers` and `deletion`.
 """

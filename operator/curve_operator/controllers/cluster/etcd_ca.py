@@ -41,7 +41,7 @@ def plan_etcd_ca(
         hosts: The DNS names of the members. etcd resolves the names in a peer's certificate and requires the peer's
             address to be among the results.
     """
-    if not settings.tls or settings.etcd.external:
+    if settings.etcd.external:
         return
     name = settings.etcd_ca_secret
     desired = _certificates(hosts)

@@ -28,7 +28,7 @@ from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
 from curve_operator.clients.credentials import fetch_reports
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
-from curve_operator.controllers.cluster import path_conflicts, replacement
+from curve_operator.controllers.cluster import path_conflicts, replacement, tls_mode
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.observed import (
@@ -109,12 +109,13 @@ async def observe(
 async def _observe_credentials(
     kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster
 ) -> CredentialsView:
-    """Find the pods that matter for a replacement of the credentials. They include the drivers and object servers."""
-    # A replacement of the keys advances only when the pods report that they have loaded the new ones. At other times,
-    # only the pods on compromised nodes matter.
-    if replacement.is_pending(settings, observed):
+    """Find the pods that matter for a change of the credentials or the TLS mode, including the drivers."""
+    # Such a change advances only when the pods report that they have loaded the new files. At other times, only the
+    # pods on compromised nodes matter.
+    changes = [each for each in (replacement, tls_mode) if each.is_pending(settings, observed)]
+    if changes:
         pods = await kube.list_all(Pod, settings.namespace, strict=True)
-        asked = [pod for pod in pods if replacement.must_confirm(settings, observed, pod)]
+        asked = [pod for pod in pods if any(each.must_confirm(settings, observed, pod) for each in changes)]
         return CredentialsView(pods, await fetch_reports(asked))
     pods = []
     for node in settings.credentials.compromised_nodes:
@@ -185,7 +186,7 @@ async def _observe_mds(
     if ready_replicas(objects.get(StatefulSet, settings.mds_service)) == 0:
         return NO_MDS
     secret = objects.get(Secret, settings.client_secret)
-    if settings.tls and secret is None:
+    if secret is None:
         return NO_MDS
     try:
         client = await connection.client(settings, secret)

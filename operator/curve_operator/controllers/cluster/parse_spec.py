@@ -19,6 +19,7 @@ from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument
 from curve_storage.model.feature_level import LEVEL
+from curve_storage.startup.tls_mode import TlsMode
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -52,7 +53,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
         pull_secrets=tuple(spec.image_pull_secrets or ()),
         nodes=tuple(dict.fromkeys(spec.nodes or ())),
         data_dir=reader.data_dir,
-        tls=spec.tls.enabled,
+        tls_mode=TlsMode(spec.tls.mode),
         log_level=spec.log_level,
         confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == resource.name,
         wipe_data=wipe,

@@ -20,6 +20,7 @@ from curve_operator.controllers.cluster.deletion_blockers import find_deletion_b
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.controllers.cluster.replacement import plan_replacement
 from curve_operator.controllers.cluster.secrets import plan_renewal, plan_secrets
+from curve_operator.controllers.cluster.tls_mode import plan_tls_mode
 from curve_operator.model.actions import ConditionUpdate, Plan, SetFinalizers
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.placement import ClusterLayout
@@ -72,6 +73,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     plan_secrets(settings, observed, now, plan)
     etcd_ca.plan_etcd_ca(settings, observed, hosts, now, plan)
     plan_replacement(settings, observed, plan)
+    plan_tls_mode(settings, observed, plan)
     for node in layout.missing_nodes:
         known_nodes = ", ".join(sorted(item.name for item in observed.nodes)[:5])
         plan.wait_for(

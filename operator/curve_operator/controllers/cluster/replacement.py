@@ -80,14 +80,22 @@ def is_pending(settings: ClusterSettings, observed: ObservedCluster) -> bool:
 def must_confirm(settings: ClusterSettings, observed: ObservedCluster, pod: Pod) -> bool:
     """Return whether a replacement waits for a pod.
 
-    A pod on a failed node cannot answer, and gets the current Secrets when the node returns. The dashboard has no port
-    for the report, and no I/O depends on it. A static pod cannot mount a Secret, so its labels achieve nothing.
+    A pod on a failed node cannot answer, and gets the current Secrets when the node returns.
     """
     node = observed.nodes_by_name.get(pod.spec.node_name)
     if node is None or not node.ready:
         return False
     if node.name in settings.credentials.compromised_nodes or has_compromised_taint(node.taints):
         return False
+    return can_report(observed, pod)
+
+
+def can_report(observed: ObservedCluster, pod: Pod) -> bool:
+    """Return whether a pod is running with credentials of this cluster, and serves a report on them.
+
+    The dashboard has no port for the report, and no I/O depends on it. A static pod cannot mount a Secret, so its
+    labels achieve nothing.
+    """
     if pod.metadata.labels.get(names.LABEL_NAME) not in _REPORTING_APPLICATIONS or not named_port(pod, "http"):
         return False
     return pod.status.phase == "Running" and bool(_mounted_secrets(observed, pod))
@@ -99,8 +107,6 @@ def _key_secrets(settings: ClusterSettings) -> list[str]:
 
 
 def _authority_secrets(settings: ClusterSettings) -> list[str]:
-    if not settings.tls:
-        return []
     return [settings.ca_secret] if settings.etcd.external else [settings.ca_secret, settings.etcd_ca_secret]
 
 
@@ -199,9 +205,7 @@ def _is_signed_by(report: CredentialReport, ca_secret: Secret | None) -> bool:
 
 
 def _describe_result(settings: ClusterSettings, observed: ObservedCluster) -> str:
-    result = (
-        "the old CAs, certificates and token keys are refused" if settings.tls else "the old token keys are refused"
-    )
+    result = "the old CAs, certificates and token keys are refused"
     compromised = settings.credentials.compromised_nodes
     failed = sorted(node.name for node in observed.nodes if not node.ready and node.name not in compromised)
     if failed:

@@ -28,8 +28,6 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
     Planning only decides that a key is needed. The random key is generated when the action is applied.
     """
     _plan_keyring(settings, observed, now, plan)
-    if not settings.tls:
-        return
     secret = observed.get(Secret, settings.ca_secret)
     authority = parse_authority(secret)
     if authority is None:

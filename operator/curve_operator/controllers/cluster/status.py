@@ -32,7 +32,7 @@ from curve_operator.api.cluster_status import (
 )
 from curve_operator.components import COMPONENTS, dashboard, snapshotclone
 from curve_operator.components.base import SOME_MISSING, PlanContext
-from curve_operator.controllers.cluster import old_kernels, replacement
+from curve_operator.controllers.cluster import old_kernels, replacement, tls_mode
 from curve_operator.controllers.cluster.backup import last_success
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.actions import ConditionUpdate, Plan
@@ -92,6 +92,10 @@ def build_status(
             "; ".join(waiting[:3]),
         )
     )  # fmt: skip
+    conditions = merge_conditions(updates, before.conditions, settings.generation, now)
+    if all(each.type != tls_mode.CONDITION for each in conditions):
+        # This condition is the only record of an unfinished change, so it must outlast a pause or an invalid spec.
+        conditions += [each for each in before.conditions if each.type == tls_mode.CONDITION]
     return ClusterStatus(
         observed_generation=settings.generation,
         phase=phase,
@@ -144,9 +148,9 @@ def build_status(
             mds=settings.mds_addresses,
             etcd=context.etcd_endpoints,
             client_config_map=settings.client_config,
-            client_secret=settings.client_secret if settings.tls else "",
+            client_secret=settings.client_secret,
         ),
-        conditions=merge_conditions(updates, before.conditions, settings.generation, now),
+        conditions=conditions,
     )
 
 
@@ -175,14 +179,14 @@ def _health(observed: ObservedCluster, plan: Plan, *, pool_created: bool) -> tup
     """Return the cluster's health, and the reasons why it is not Healthy."""
     mds = observed.mds
     # A condition degrades the health if it is False or reports missing daemons. Exempt are a missing backup target, the
-    # conditions for which False is the good value, and those on spreading replicas and replacing credentials.
+    # conditions for which False is the good value, and those on spreading replicas, credentials and the TLS mode.
     problems = [
         update.message
         for update in plan.conditions
         if (update.ok is False or update.reason == SOME_MISSING)
         and update.message
         and update.reason != names.NO_BACKUP_TARGET
-        and update.type not in (*NEGATIVE_CONDITIONS, zone_spread.CONDITION, replacement.CONDITION)
+        and update.type not in (*NEGATIVE_CONDITIONS, zone_spread.CONDITION, replacement.CONDITION, tls_mode.CONDITION)
     ]
     if not mds.known:
         if pool_created:

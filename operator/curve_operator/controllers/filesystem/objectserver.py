@@ -128,9 +128,8 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
         "http": f"0.0.0.0:{HTTP_PORT}",
         "keyring": daemon_config.KEYRING,
         "log_level": cluster.log_level,
+        "tls": daemon_config.TLS,
     }
-    if cluster.tls:
-        config["tls"] = daemon_config.TLS
     return daemon_config.dump(daemon_config.merge(config, desired.config))
 
 
