@@ -7,7 +7,7 @@ parameters, and a payload.
 - `frame`, `messages`, `handshake`, `inventory` and `status`: the formats of frames, requests and errors.
 - `connection` and `buffers`: framing and buffer management, which both ends share.
 - `channel`: the client side. It reconnects, but leaves retries to its caller.
-- `server` and `metrics`: the server side, with authorization and admission control.
+- `server`, `authentication`, `reply_limits` and `metrics`: the server side, with authorization and admission control.
 - `token`, `tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
 - `tls_transport`: TLS connections.
 - `cleartext`: connections that continue unencrypted after their TLS handshake.

@@ -1,8 +1,11 @@
-"""The messages with which an MDS stores facts in a copyset, and learns what it contains after a restore.
+"""The messages with which the MDS rebuilds its records from the copysets after a restore.
 
-A copyset is a Raft group of chunkservers or metaservers. The MDS (metadata service) keeps its records in etcd, and a
-restore replaces them with an older backup. The copysets then tell it what has changed since. A segment is the run of
-chunks that the MDS allocates to a volume at once.
+A restore replaces the MDS's records in etcd with an older backup. To find out what has happened since, the MDS asks
+each copyset for an `Inventory` of what it contains. The copysets know their chunks and partitions anyway. What only the
+MDS would know, it stores in them beforehand, during normal operation:
+
+- The *facts* of a volume are a versioned copy of its description (`FactsRequest`).
+- The *key record* of an encrypted volume is its data key, encrypted with the keyring (`KeyRecordsRequest`).
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ DELETED = (1 << 64) - 1
 
 
 class FactsRequest(msgspec.Struct):
-    """A request to store a copy of a volume's description (its facts) in a copyset, for a restore of the metadata.
+    """A request to store a volume's facts in the copyset `group`.
 
     It has no effect if the copyset has a higher version. Only the MDS interprets the facts.
     """
@@ -26,7 +29,7 @@ class FactsRequest(msgspec.Struct):
 
 
 class KeyRecordsRequest(msgspec.Struct):
-    """A request to store the wrapped data keys (key records) of encrypted volumes in a copyset, by volume ID.
+    """A request to store key records in the copyset `group`, by volume ID.
 
     Of two records for one volume, the copyset keeps the newer. A record begins with its version in big-endian order, so
     that is the one whose bytes compare greater.
@@ -43,15 +46,18 @@ class InventoryRequest(msgspec.Struct):
 
 
 class SegmentPart(msgspec.Struct, array_like=True, gc=False):
-    """The chunks of one segment in a copyset. Bit `n` of a mask stands for the chunk `first_chunk + n`.
+    """Those chunks of one segment of a volume that are in this copyset.
+
+    A segment's chunks have consecutive IDs from `first_chunk` on, and are spread over several copysets. The *position*
+    of a chunk is its ID minus `first_chunk`, and a mask has one bit for each position. For example, if `first_chunk` is
+    64, the mask 0b101 stands for the chunks 64 and 66.
 
     Attributes:
-        allocated: The chunks that the MDS has allocated here.
-        written: Those of them that have data, now or in a snapshot, or that read from a source.
-        generations: The position and the generation of each chunk whose generation is not 0. A restore of the metadata
-            may skip unreachable copysets. Giving up their data allocates all chunks of a segment again, with a
-            generation that is higher than all earlier ones. If a skipped copyset returns, its chunks are therefore
-            recognized as outdated.
+        allocated: The mask of the chunks that the MDS has allocated here.
+        written: The mask of those that have data: their own, a snapshot's, or that of the source of a clone.
+        generations: The (position, generation) of each chunk whose generation is not 0. The *generation* rises when a
+            restore gives up on an unreachable copyset and allocates the chunk again. If that copyset returns, the lower
+            generation shows that its chunk is outdated.
     """
 
     volume: int
@@ -69,7 +75,7 @@ class PartitionInventory(msgspec.Struct, array_like=True):
         mounts: The IDs of its live sessions.
         ended: The IDs of the sessions that were closed.
         store_table: Its encoded list of object stores.
-        key_record: In partition 0 of an encrypted file system, the wrapped data key.
+        key_record: In partition 0 of an encrypted file system, the key record.
         encrypted: Its file system is encrypted.
     """
 
@@ -87,11 +93,13 @@ class Inventory(msgspec.Struct):
     """What a copyset contains, as its leader reports it to an MDS that was restored from a backup.
 
     Attributes:
-        facts: The version and the contents of each volume description that the MDS keeps here, by volume ID.
-        key_records: The wrapped data key of each encrypted volume that has chunks here, by volume ID.
-        fences: The epoch below which each volume's requests are rejected, or `DELETED`.
-        cuts: Two numbers for each volume ID. The first is the version of its latest *cut*, the message in which the MDS
-            lists the volume's snapshots. The second is the highest snapshot number that the MDS has confirmed.
+        facts: The (version, facts) that the MDS has stored here, by volume ID.
+        key_records: The key record of each encrypted volume that has chunks here, by volume ID.
+        fences: The lowest epoch that is still accepted from each volume's writer, or `DELETED`, by volume ID. Each new
+            writer gets a higher *epoch*.
+        cuts: The (version, snapshot number) of each volume, by volume ID. A *cut* is a message in which the MDS lists
+            a volume's snapshots. These are the version of the latest cut, and the highest snapshot number that the MDS
+            has confirmed. The restored MDS must not use either of them again.
         level: The cluster's feature level, as last seen by this server.
     """
 

@@ -3,18 +3,13 @@
 A handler is called synchronously on the event loop, and must reply to its request exactly once, immediately or later.
 The number and total size of requests in progress are limited across all connections. Beyond those limits, a request is
 rejected with Overloaded before memory is allocated for its payload. Handlers of reads limit their replies in the same
-way with `Request.reserve_reply`.
+way with `Request.reserve_reply`, which `ReplyLimits` implements.
 
 A frame passes through `ServerConnection.admit` when its header and parameters (its *meta*) have arrived, and through
 `deliver` when its payload is complete. A *one-way* message gets no reply, and does not count toward the limits.
 
 A client presents its token in a HELLO message, which it repeats when the token changes. If the token is rejected or
 expires, the connection stays open for a while and its requests are refused, so that the client can send a new one.
-
-A reply is *pending* from `reserve_reply` until the socket has taken it. It is first *preparing*, while its request is
-unanswered, and then *unsent*. The transport does not report when it has sent data, so each connection and the server
-keep only an upper bound on their pending bytes. Every reservation raises that bound, and it is measured again only when
-it would exceed a limit.
 """
 
 from __future__ import annotations
@@ -47,11 +42,13 @@ from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import metrics, tls_transport
+from curve_storage.wire.authentication import Authentication
 from curve_storage.wire.cleartext import decrypt_hello
-from curve_storage.wire.connection import FrameConnection, _printable
+from curve_storage.wire.connection import _printable
 from curve_storage.wire.frame import KNOWN_LIMITS, ONEWAY, REPLY, Buffer, limits
 from curve_storage.wire.handshake import Hello
 from curve_storage.wire.messages import ONE_WAY, MessageType
+from curve_storage.wire.reply_limits import ReplyingConnection, ReplyLimits
 from curve_storage.wire.status import encode_error, status_of
 from curve_storage.wire.tls import TlsContexts
 from curve_storage.wire.token import CLUSTER_SCOPE, MAX_REMAINING_SECONDS, TokenClaims, TokenVerifier
@@ -63,15 +60,9 @@ _OPEN_TO_ALL: Final = (_HELLO, _PING)
 _MAX_HANDSHAKES: Final = 1024
 """The maximum number of connections whose TLS handshake has not finished."""
 _SWEEP_INTERVAL: Final = 2.5
-_REVERIFY_INTERVAL_SECONDS: Final = 1.0
-"""Minimum seconds between attempts to verify a rejected token again."""
-MAX_REPLY_BYTES = 128 * MiB
-"""The total size of pending (not yet sent) replies above which each connection gets only GUARANTEED_REPLY_BYTES."""
-_MAX_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
-GUARANTEED_REPLY_BYTES = 8 * MiB
-"""The pending replies that every connection may have, so that slow readers cannot starve other clients."""
-_HARD_MAX_REPLY_BYTES: Final = 512 * MiB
-"""The total size of pending replies at which the server closes connections that have unread replies."""
+"""Seconds between the checks of all connections for timeouts and invalid tokens."""
+_CLOSE_TIMEOUT_SECONDS: Final = 5.0
+"""How long a closed connection may take to send its remaining replies."""
 
 log: Final = logs.get("wire.server")
 
@@ -102,7 +93,7 @@ class Request:
         self.type = kind
         self.meta = meta
         self.payload = payload
-        self.identity: TokenClaims | None = connection.identity
+        self.identity: TokenClaims | None = connection.auth.identity
 
     @property
     def peer(self) -> str:
@@ -121,7 +112,12 @@ class Request:
 
         A client can request a large reply with a few bytes and leave it unread, so call this before reading any data.
         """
-        self._connection.reserve_reply(size)
+        server = self._connection.server
+        if not server.replies.try_reserve(self._connection, size):
+            server.refused += 1
+            raise Overloaded(
+                "the server is overloaded: too many replies to earlier reads are pending", todo="Retry in a moment"
+            )
         self._reply_size += size
 
     def reply(self, meta: Buffer = b"", payload: Buffer = b"", *, flush: bool = False) -> None:
@@ -137,11 +133,9 @@ class Request:
             return
         connection = self._connection
         if self._reply_size:
-            connection.release_reply(self._reply_size)
+            connection.server.replies.mark_answered(connection, self._reply_size)
         if self._counted:
-            server = connection.server
-            server.inflight -= 1
-            server.inflight_bytes -= len(self.payload)
+            connection.server.release(len(self.payload))
         if connection.transport is not None:
             if flush and connection.is_receiving:
                 connection.flush_after_frames = True
@@ -161,7 +155,7 @@ class Request:
         self._answered = True
         if not self._oneway:
             self.stop_counting()
-            self._connection.release_reply(self._reply_size)
+            self._connection.server.replies.mark_answered(self._connection, self._reply_size)
             self._connection.refuse(self.type, self._id, error)
 
     def stop_counting(self) -> None:
@@ -181,19 +175,14 @@ class _Route:
     count: int = 0
 
 
-class ServerConnection(FrameConnection):
-    """One client connection, with its authentication state.
+class ServerConnection(ReplyingConnection):
+    """One client connection.
 
-    Times are monotonic, except for `expires`, and are 0 if the event has not happened.
+    Times are monotonic, and are 0 if the event has not happened.
 
     Attributes:
-        identity: What the last accepted token grants. It is None before that, and if the server requires no tokens.
-        expires: The Unix time at which the accepted token expires.
         client: The name that the client gave in its HELLO, or "" if it has sent none.
-        refused_at: Since when the connection's token has been rejected or expired.
         closing_since: When `close` was called. The transport stays open until its buffer has been sent.
-        stalled_since: Since when no byte of a partly received frame has arrived.
-        received_before: The value of `received` at the last periodic check that saw progress.
         is_receiving: Whether the frames from one read of the socket are being handled.
         flush_after_frames: Whether a reply must be written as soon as those frames have been handled.
     """
@@ -202,26 +191,19 @@ class ServerConnection(FrameConnection):
         super().__init__(loop)
         self.server = server
         self.limits = server.limits
-        self.identity: TokenClaims | None = None
-        self.expires = 0.0
+        self.auth = Authentication(server.verifier, server.clock)
         self.client = ""
         self.peer = ""
         self.opened = 0.0
         self.closing_since = 0.0
-        self.stalled_since = 0.0
-        self.received_before = 0
-        self._refusal: CurveError | None = None
-        self.refused_at = 0.0
-        self._token: bytes = b""
-        self._reverify_at = 0.0
         self.is_receiving = self.flush_after_frames = False
-        self._authorized = server.verifier is None
-        # The payload size plus 1 of the request that has been admitted but not delivered yet, or 0 if there is none.
-        # If the connection closes in between, that request's share of the in-flight limits must be given back.
-        self._reserved = 0
-        self._preparing_bytes = 0
-        self._pending_bound = 0
-        """An upper bound on the bytes of pending replies, which saves most reads from asking the transport."""
+        # Whether a request has been admitted but not delivered yet, and the size of its payload. If the connection
+        # closes in between, that request's share of the in-flight limits must be given back.
+        self._has_undelivered = False
+        self._undelivered_bytes = 0
+        # For `stalled_seconds`: how many bytes it last saw `received`, and since when that has not changed.
+        self._received_at_last_check = 0
+        self._stalled_since = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -235,64 +217,8 @@ class ServerConnection(FrameConnection):
         self.server.connected(self)
 
     def closed(self, error: Exception | None) -> None:
-        self._release_reserved()
+        self._release_undelivered()
         self.server.disconnected(self)
-
-    @property
-    def unsent(self) -> int:
-        """The bytes of flushed replies that are buffered because the peer has not read them yet."""
-        return 0 if self.transport is None else self.transport.get_write_buffer_size()
-
-    def reserve_reply(self, size: int) -> None:
-        """Reserve `size` bytes of memory for a reply, or raise Overloaded. This may close other connections.
-
-        The limit for the whole server depends on how much this connection would have pending:
-
-        - Up to GUARANTEED_REPLY_BYTES, it is _HARD_MAX_REPLY_BYTES. If even that is reached, connections that have more
-          unsent data than this one are closed until the reply fits.
-        - Above that, it is the lower MAX_REPLY_BYTES, which leaves the remainder to the connections that need little.
-        - Above _MAX_REPLY_BYTES_PER_CONNECTION, the reply is always refused.
-        """
-        server = self.server
-        # Choose the tier. The bound may be too high, so measure before assigning the connection to the stricter one.
-        limit = _HARD_MAX_REPLY_BYTES
-        if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
-            self._measure_unsent()
-            if self._pending_bound + size > GUARANTEED_REPLY_BYTES:
-                limit = MAX_REPLY_BYTES
-        # Only a connection in the first tier may close others.
-        if limit == _HARD_MAX_REPLY_BYTES and server.has_more_pending_than(limit - size):
-            # Clients that leave more replies unread than this one give way, or they could block all reads.
-            for other in list(server._connections):
-                unsent = other._measure_unsent()
-                if other.transport is not None and unsent > self.unsent and server.pending_bound + size > limit:
-                    server.pending_bound -= unsent
-                    other.transport.abort()
-        if self._pending_bound + size > _MAX_REPLY_BYTES_PER_CONNECTION or server.has_more_pending_than(limit - size):
-            server.refused += 1
-            raise Overloaded(
-                "the server is overloaded: too many replies to earlier reads are pending", todo="Retry in a moment"
-            )
-        self._pending_bound += size
-        self._preparing_bytes += size
-        server.pending_bound += size
-        server.preparing_bytes += size
-
-    def release_reply(self, size: int) -> None:
-        """Release the memory reserved for the reply to an answered request. The reply now counts as unsent data."""
-        self._preparing_bytes -= size
-        self.server.preparing_bytes -= size
-
-    def _measure_unsent(self) -> int:
-        """Flush the replies, make `_pending_bound` exact, and return the bytes that are still unsent."""
-        # The bound is `_preparing_bytes` plus the replies that may be unsent: `release_reply` lowers only the former,
-        # and only a measurement lowers the bound. If the two are equal, no such reply remains.
-        if self._pending_bound == self._preparing_bytes:
-            return 0
-        self.flush()
-        unsent = self.unsent
-        self._pending_bound = self._preparing_bytes + unsent
-        return unsent
 
     def pause_writing(self) -> None:
         # The peer is not reading its replies, so stop reading its requests.
@@ -306,7 +232,7 @@ class ServerConnection(FrameConnection):
             self.transport.resume_reading()
 
     def may_allocate(self) -> bool:
-        return self._authorized
+        return self.auth.is_authorized
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:
         """Check a request's token, type and scope, and the load. Count it as in flight, or send the refusal."""
@@ -318,60 +244,60 @@ class ServerConnection(FrameConnection):
             return False
         if kind in _OPEN_TO_ALL:
             return True
-        oneway = flags & ONEWAY
-        error: CurveError
-        if not self._authorized and not self._try_reverify():
-            error = self._refusal or Unauthenticated(
-                "no capability token presented on this connection", todo="Send HELLO with a token first"
-            )
-        else:
-            route = server.routes.get(kind)
-            if route is None:
-                if server.not_ready:
-                    error = Unavailable(server.not_ready, todo="Retry, or use another replica")
-                else:
-                    error = Unimplemented(
-                        f"message type {kind} is not known here", todo="Use another daemon, or upgrade this one"
-                    )
-            elif (
-                self.identity is not None
-                and route.scope != self.identity.kind
-                and route.scope != ANY
-                and not self.identity.cluster
-            ):
-                error = PermissionDenied(
-                    f"message type {kind} needs a {route.scope} token, but a {self.identity.kind} token was presented",
-                    todo="Only daemons of the cluster may send it" if route.scope == CLUSTER_SCOPE else "",
-                )
-            elif oneway:
-                # Drop other types that are flagged as one-way, because they would bypass the in-flight limits.
-                return kind in ONE_WAY
-            elif kind in ONE_WAY:
-                error = InvalidArgument(f"message type {kind} is one-way", todo="Post it instead of calling")
-            # An idle server admits a request of any size, which could otherwise never run.
-            elif server.inflight >= server.max_inflight or (
-                server.inflight_bytes + payload_length > server.max_inflight_bytes and server.inflight
-            ):
-                server.refused += 1
-                error = Overloaded(
-                    f"the server is overloaded: {server.inflight} requests with {server.inflight_bytes} bytes in "
-                    "flight",
-                    todo="Retry in a moment",
-                )
-            else:
-                server.inflight += 1
-                server.inflight_bytes += payload_length
-                # Add 1, so that the value is not 0 even for a request without a payload.
-                self._reserved = payload_length + 1
-                return True
-        if not oneway:
+        error = self._check_access(kind)
+        if flags & ONEWAY:
+            # Drop other types that are flagged as one-way, because they would bypass the in-flight limits.
+            return error is None and kind in ONE_WAY
+        if error is None:
+            error = self._check_call(kind, payload_length)
+        if error is not None:
             self.refuse(kind, request_id, error)
-        return False
+            return False
+        server.inflight += 1
+        server.inflight_bytes += payload_length
+        self._has_undelivered = True
+        self._undelivered_bytes = payload_length
+        return True
+
+    def _check_access(self, kind: int) -> CurveError | None:
+        """Return why this connection may not send messages of this type, or None if it may."""
+        auth = self.auth
+        if not auth.is_authorized and not auth.try_reverify():
+            return auth.refusal()
+        route = self.server.routes.get(kind)
+        if route is None:
+            if self.server.not_ready:
+                return Unavailable(self.server.not_ready, todo="Retry, or use another replica")
+            return Unimplemented(
+                f"message type {kind} is not known here", todo="Use another daemon, or upgrade this one"
+            )
+        identity = auth.identity
+        if identity is None or route.scope == identity.kind or route.scope == ANY or identity.cluster:
+            return None
+        return PermissionDenied(
+            f"message type {kind} needs a {route.scope} token, but a {identity.kind} token was presented",
+            todo="Only daemons of the cluster may send it" if route.scope == CLUSTER_SCOPE else "",
+        )
+
+    def _check_call(self, kind: int, payload_length: int) -> CurveError | None:
+        """Return why a request that expects a reply cannot be served now, or None if it can."""
+        if kind in ONE_WAY:
+            return InvalidArgument(f"message type {kind} is one-way", todo="Post it instead of calling")
+        server = self.server
+        # An idle server admits a request of any size, which could otherwise never run.
+        fits = server.inflight_bytes + payload_length <= server.max_inflight_bytes or server.inflight == 0
+        if fits and server.inflight < server.max_inflight:
+            return None
+        server.refused += 1
+        return Overloaded(
+            f"the server is overloaded: {server.inflight} requests with {server.inflight_bytes} bytes in flight",
+            todo="Retry in a moment",
+        )
 
     def deliver(self, kind: int, flags: int, status: int, request_id: int, meta: Buffer, payload: memoryview) -> None:
         oneway = flags & ONEWAY
-        # From here on, the Request releases the reservation.
-        self._reserved = 0
+        # From here on, the Request gives back its share of the in-flight limits.
+        self._has_undelivered = False
         if kind == _HELLO:
             self._hello(request_id, meta)
             return
@@ -395,8 +321,7 @@ class ServerConnection(FrameConnection):
                 request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
     def buffer_updated(self, nbytes: int) -> None:
-        if self.expires and self.server.clock.wall() >= self.expires:
-            self._revoke_access(Unauthenticated("the token has expired", todo="Refresh the session for a new one"))
+        self.auth.revoke_if_expired()
         server = self.server
         server.receiving = self.is_receiving = True
         try:
@@ -421,7 +346,7 @@ class ServerConnection(FrameConnection):
 
     def close(self) -> None:
         self.broken = True
-        self._release_reserved()
+        self._release_undelivered()
         if self.transport is not None:
             self.flush()
             self.closing_since = self.closing_since or self.server.clock.monotonic()
@@ -435,62 +360,33 @@ class ServerConnection(FrameConnection):
             self.close()
             return
         self.client = hello.client[:256]
-        verifier = self.server.verifier
-        if verifier is not None:
-            self._token = bytes(hello.token)
-            try:
-                self.identity = verifier.verify(self._token)
-            except CurveError as error:
-                self.server.log_peer_error("token refused", self, error)
-                self._revoke_access(error)
-                self.refuse(_HELLO, request_id, error)
-                return
-            self._authorized = True
-            self.refused_at = 0.0
-            self.expires = self.identity.expires
+        error = self.auth.present(bytes(hello.token))
+        if error is not None:
+            self.server.log_peer_error("token refused", self, error)
+            self.refuse(_HELLO, request_id, error)
+            return
         self.send(_HELLO, REPLY, 0, request_id, b"", b"")
 
-    def _try_reverify(self) -> bool:
-        """Verify a rejected token again, and return whether it is valid now.
-
-        It may have been rejected because this server's clock was wrong or its keyring lacked the key. The peer cannot
-        know that, and would send a new token only at its next renewal.
-        """
-        verifier = self.server.verifier
-        now = self.server.clock.monotonic()
-        if verifier is None or not self._token or now < self._reverify_at:
-            return False
-        self._reverify_at = now + _REVERIFY_INTERVAL_SECONDS
-        try:
-            self.identity = verifier.verify(self._token)
-        except CurveError:
-            return False
-        self._authorized = True
-        self.refused_at = 0.0
-        self.expires = self.identity.expires
-        return True
-
-    def close_if_token_invalid(self, verifier: TokenVerifier) -> None:
+    def close_if_token_invalid(self) -> None:
         """Verify an accepted token again, and close the connection if it would now be refused."""
-        try:
-            verifier.verify(self._token)
-        except CurveError as error:
+        error = self.auth.revoke_if_invalid()
+        if error is not None:
             self.server.log_peer_error("closing a connection whose token is no longer valid", self, error)
-            self._revoke_access(error)
             self.close()
 
-    def _revoke_access(self, error: CurveError) -> None:
-        # `identity` stays, because a request that has been admitted may still be arriving. Without an identity, its
-        # handler would assume that this server requires no tokens.
-        self.refused_at = self.refused_at or self.server.clock.monotonic()
-        self._authorized = False
-        self.expires = 0.0
-        self._refusal = error
+    def stalled_seconds(self, now: float) -> float:
+        """Return for how long the calls of this method have found the peer stuck in the middle of a frame."""
+        if self.is_mid_frame() and self.received == self._received_at_last_check:
+            self._stalled_since = self._stalled_since or now
+            return now - self._stalled_since
+        self._received_at_last_check = self.received
+        self._stalled_since = 0.0
+        return 0.0
 
-    def _release_reserved(self) -> None:
-        if self._reserved:
-            self.server.release(self._reserved - 1)
-            self._reserved = 0
+    def _release_undelivered(self) -> None:
+        if self._has_undelivered:
+            self.server.release(self._undelivered_bytes)
+            self._has_undelivered = False
 
 
 _decode_hello: Final = msgspec.msgpack.Decoder(Hello).decode
@@ -528,10 +424,6 @@ class Server:
         self.max_inflight_bytes = max_inflight_bytes
         self.inflight = 0
         self.inflight_bytes = 0
-        self.preparing_bytes = 0
-        """The bytes that are reserved for the replies to unanswered requests, even on closed connections."""
-        self.pending_bound = 0
-        """An upper bound on the bytes of pending replies on all connections."""
         self.refused = 0
         self.violations = 0
         self.routes: dict[int, _Route] = {}
@@ -555,6 +447,7 @@ class Server:
         self.stall_timeout = stall_timeout
         # This is an ordered set, with the oldest connection first.
         self._connections: dict[ServerConnection, None] = {}
+        self.replies = ReplyLimits(self._connections)
         self._server: asyncio.AbstractServer | None = None
         self._handshakes: Listener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
@@ -625,22 +518,16 @@ class Server:
             await self._server.wait_closed()
             self._server = None
 
-    def has_more_pending_than(self, limit: int) -> bool:
-        """Return whether the pending replies on all connections exceed `limit` bytes. This may flush them."""
-        if self.pending_bound > limit:
-            unsent = sum([each._measure_unsent() for each in list(self._connections)])
-            self.pending_bound = self.preparing_bytes + unsent
-        return self.pending_bound > limit
-
-    def release(self, cost: int) -> None:
+    def release(self, payload_length: int) -> None:
+        """Stop counting a request toward the in-flight limits."""
         self.inflight -= 1
-        self.inflight_bytes -= cost
+        self.inflight_bytes -= payload_length
 
     def connected(self, connection: ServerConnection) -> None:
         self._connections[connection] = None
         if len(self._connections) > self._max_connections:
             for other in self._connections:
-                if not other._authorized and other is not connection and other.transport is not None:
+                if not other.auth.is_authorized and other is not connection and other.transport is not None:
                     # Evict an unauthenticated connection, so that it cannot keep out a legitimate client.
                     other.transport.abort()
                     return
@@ -666,35 +553,33 @@ class Server:
         self._checked_keyring_version = verifier.keyring.version
         latest_expiry = self.clock.wall() + MAX_REMAINING_SECONDS
         for connection in list(self._connections):
-            if connection._authorized and (has_keyring_changed or connection.expires > latest_expiry):
-                connection.close_if_token_invalid(verifier)
+            if connection.auth.is_authorized and (has_keyring_changed or connection.auth.expires > latest_expiry):
+                connection.close_if_token_invalid()
 
     def _sweep(self) -> None:
-        """Close connections that send no HELLO, keep a rejected token, stall within a frame, or hang while closing."""
         if self.verifier is not None:
             self._close_invalid_tokens(self.verifier)
         now = self.clock.monotonic()
         for connection in list(self._connections):
-            transport = connection.transport
-            if transport is None:
-                continue
-            if connection.closing_since:
-                if now - connection.closing_since > 5:
-                    transport.abort()
-            # A client that has sent a HELLO with a rejected token gets the longer timeout of the next branch.
-            elif not connection._authorized and now - connection.opened > self._hello_timeout and not connection.client:
-                connection.refuse(
-                    _HELLO, 0, Unauthenticated("the client did not send HELLO in time", todo="Present a token")
-                )
-                connection.close()
-            elif connection.refused_at and now - connection.refused_at > self._refused_timeout:
-                # A client that has a valid token will reconnect.
-                connection.close()
-            elif connection.is_mid_frame() and connection.received == connection.received_before:
-                connection.stalled_since = connection.stalled_since or now
-                if now - connection.stalled_since > self.stall_timeout:
-                    connection.close()
-            else:
-                connection.received_before = connection.received
-                connection.stalled_since = 0.0
+            self._close_if_timed_out(connection, now)
         self._sweeper = asyncio.get_running_loop().call_later(_SWEEP_INTERVAL, self._sweep)
+
+    def _close_if_timed_out(self, connection: ServerConnection, now: float) -> None:
+        """Close a connection that hangs while closing, sends no HELLO, keeps a rejected token, or stalls in a frame."""
+        if connection.transport is None:
+            return
+        auth = connection.auth
+        lacks_hello = not auth.is_authorized and not connection.client
+        if connection.closing_since:
+            if now - connection.closing_since > _CLOSE_TIMEOUT_SECONDS:
+                connection.transport.abort()
+        elif lacks_hello and now - connection.opened > self._hello_timeout:
+            connection.refuse(
+                _HELLO, 0, Unauthenticated("the client did not send HELLO in time", todo="Present a token")
+            )
+            connection.close()
+        elif auth.refused_at and now - auth.refused_at > self._refused_timeout:
+            # A client that has a valid token will reconnect.
+            connection.close()
+        elif connection.stalled_seconds(now) > self.stall_timeout:
+            connection.close()

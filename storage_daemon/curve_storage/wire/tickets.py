@@ -22,16 +22,22 @@ LIFETIME: Final = 30.0
 MAX_REMAINING_SECONDS: Final = 10 * LIFETIME
 """A ticket that expires later than this is refused. The margin allows for a chunkserver that has missed heartbeats."""
 READ: Final = Struct("<IIII")
-"""The start of a TICKET_READ's meta, which the ticket follows: the offset, the length and two margins, in bytes.
+"""The parameters of a TICKET_READ, which the ticket follows: `offset`, `length`, `before` and `after`, in bytes.
 
-The reader verifies data with checksums that each cover a fixed piece of an object. The *margins* are the rest of the
-first and of the last piece that it reads. Receiving their checksums instead of their data keeps a small read small.
+The reader knows a checksum for each fixed-size piece of the object, but may want only a part of a piece. For example,
+to read the bytes from 8 to 12 KiB of a piece of 32 KiB:
 
-The offset counts from the start of the ticket's range, within which the margins must lie too. The offset and the
-margins are multiples of 4 KiB. So is the length, unless the second margin is 0.
+    | before: 8 KiB | length: 4 KiB | after: 20 KiB |
+                    ^ offset, which counts from the start of the ticket's range
+
+`before` and `after` are the *margins*. The chunkserver returns the 4 KiB of data, and only the checksums of the
+margins. The reader combines those with the checksum of the data, and compares the result with that of the piece.
+
+The margins must lie within the ticket's range too. Chunkservers have checksums only of whole blocks of 4 KiB, so all
+four numbers are multiples of that. Only a read with `after` = 0 may have another length, as at the end of an object.
 """
 MARGIN_CHECKSUMS: Final = Struct("<II")
-"""The meta of the reply: the CRC32C of each margin. Both are 0 if the chunkserver does not know them."""
+"""The parameters of the reply: the CRC32C of each margin. Both are 0 if the chunkserver does not know them."""
 _FIELDS: Final = Struct("<QQQQIQIId")
 _READER: Final = Struct("<QQ")
 _MAC_START: Final[int] = _FIELDS.size
@@ -43,9 +49,10 @@ class Ticket:
     """The permission to read `length` bytes at `offset` of a chunk.
 
     Attributes:
-        epoch: With `generation`, identifies the issuer as the writer of the volume (see `ChunkMeta`).
-        next_seq: The lowest sequence number that the issuer's later mutations of this copyset can have. It tells the
-            chunkserver whether a discard came after the ticket, and so revokes it.
+        group: The ID of the chunk's copyset.
+        epoch: With `generation`, identifies the issuer as the writer of the volume. A later writer has higher ones.
+        next_seq: The issuer numbers its writes and discards, and this is the lowest number that a later one can have.
+            If it is 8, a discard in the chunk with the number 7 came before the ticket, but one with 8 revokes it.
         expires: The cluster time at which the ticket expires, in seconds since the Unix epoch.
     """
 
@@ -67,7 +74,7 @@ class Ticket:
 
 
 def sign(ticket: Ticket, keyring: Keyring | None, reader: TokenClaims | None) -> bytes:
-    """Encode and sign a read permit (ticket), so that only the client with the token `reader` can use it.
+    """Encode and sign a ticket, so that only the client with the token `reader` can use it.
 
     In a cluster without tokens, `keyring` and `reader` are None, and the ticket is not signed.
     """
@@ -82,7 +89,7 @@ def sign(ticket: Ticket, keyring: Keyring | None, reader: TokenClaims | None) ->
 
 
 def verify(encoded: bytes, keyring: Keyring | None, reader: TokenClaims | None) -> Ticket:
-    """Check the signature of a read permit (ticket) from the client with the token `reader`, and decode it.
+    """Check the signature of a ticket from the client with the token `reader`, and decode it.
 
     The caller must check its expiry.
 

@@ -27,7 +27,7 @@ from curve_storage.objectstore.protocol import ObjectPart
 from curve_storage.proto import filesystems_pb2, snapshots_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, MiB
-from curve_storage.wire import server, tickets
+from curve_storage.wire import reply_limits, tickets
 from curve_storage.wire.messages import CHUNK, EXTENT, VECTOR, MessageType
 from curve_storage.wire.token import Keyring, TokenClaims
 from tests.simulation.cluster.world import KEYRING
@@ -209,8 +209,8 @@ async def flood(kind: MessageType, monkeypatch: pytest.MonkeyPatch, scenario: Sc
     async def failing_read(*_: Any) -> None:
         raise Unavailable("the read has failed")
 
-    monkeypatch.setattr(server, "GUARANTEED_REPLY_BYTES", 2 * FLOOD_SIZE)
-    monkeypatch.setattr(server, "MAX_REPLY_BYTES", 4 * FLOOD_SIZE)
+    monkeypatch.setattr(reply_limits, "GUARANTEED_REPLY_BYTES", 2 * FLOOD_SIZE)
+    monkeypatch.setattr(reply_limits, "MAX_REPLY_BYTES", 4 * FLOOD_SIZE)
     for case in ("cached", "on disk", "failing"):
         # These fail if earlier requests still count.
         for _ in range(count):

@@ -155,7 +155,8 @@ async def test_connections_with_unread_replies_give_way_to_another_client(site: 
         served = site.server.requests()[READ]
         writer.write(read_requests(16))
         await until(lambda served=served: site.server.requests()[READ] > served)
-    assert site.server.has_more_pending_than(448 * MiB) and not site.server.has_more_pending_than(513 * MiB)
+    replies = site.server.replies
+    assert replies.has_more_pending_than(448 * MiB) and not replies.has_more_pending_than(513 * MiB)
     await asyncio.gather(*(site.channel.call(READ, b"", timeout=30) for _ in range(4)))
     for writer in writers:
         writer.transport.abort()
