@@ -32,11 +32,13 @@ HOT = {
     "block.client": "batching data_path range_lock segment_map split throttle volume",
     "client": "copyset_client peer_health sequence token_bucket",
     "consensus": "api config entry",
-    "consensus.host": "codec context disk_watchdog metrics peers raft_host ticker",
+    "consensus.host": "codec context disk_watchdog flush_scheduler metrics peers proposal_limits raft_host ticker"
+    " transport",
     "consensus.multiraft": "disk_stall engine group",
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",
-    "consensus.wal": "appender disk group_index record recovery relocation segment shared_log writer",
+    "consensus.wal": "appender disk group_index reclamation record recovery relocation segment segment_pool"
+    " shared_log writer",
     "fs.client": "admission filesystem handle_bits handles kernel_view lock_delegations locks open_file page_cache"
     " unlinked_files write_budget write_errors",
     "fs.client.data": "extents reader slice_ranges staging",
@@ -55,7 +57,7 @@ HOT = {
     "replica_server": "cluster_token",
     "replica_server.disk": "address_book",
     "telemetry": "latencies",
-    "wire": "channel connection frame messages server tickets",
+    "wire": "authentication channel connection frame messages reply_limits server tickets",
 }
 MEMORY_PER_COMPILER = 1 << 30
 

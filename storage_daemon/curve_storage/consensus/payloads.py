@@ -1,23 +1,27 @@
 """External payloads: large payloads that a state machine stores in their final place instead of in the write-ahead log.
 
-Each replica decides for itself when it appends an entry. The payload is written and synced first. The write-ahead log
-(WAL) then gets an *external entry*, which has the command's header and a small reference to the payload. An entry is
-therefore as durable as any other when Raft learns that it is persisted.
+A Raft entry consists of a header, which describes a command, and a payload. Normally the payload is written twice: to
+the write-ahead log (WAL), and to its final place when the entry is applied. This module defines the interface with
+which a state machine avoids the first write, and the form that such an *external entry* has in the WAL.
 
-External entries exist only in the WAL and in what is read from it. They are applied without their payload, and the
-payload is loaded again before one is sent to another member.
+Each replica decides for itself. For example, on a chunkserver, entry 7 writes the blocks 0 and 1 of a chunk:
 
-The final place holds the replica's only copy of the payload. Applying another entry that overwrites or deletes that
-place *destroys* the payload. This is tracked in *parts*, which the state machine defines: for a chunkserver, they are
-the blocks of a chunk. For example, entry 7 writes blocks 0 and 1, and entry 9 overwrites block 1. Once entry 9 has been
-applied, entry 7 can be loaded only without block 1, so the mask of its missing parts is 0b10.
+1. When the entry is appended, `PayloadStore.place` finds that both blocks are unused, and returns a `PayloadWrite`.
+2. That writes the payload into the chunk's file and syncs it. Then the WAL stores the header and a small reference to
+   the payload. Only now does Raft learn that the entry is persisted, so it is as durable as any other.
+3. When the entry is committed, it is applied without its payload, and the blocks become visible.
+4. If a follower needs the entry later, `PayloadStore.load` reads the payload back from the chunk.
+
+By step 4, entry 9 may have overwritten block 1. The chunk had the only copy, so that part of the payload is *missing*.
+The follower then gets entry 7 without it, which does no harm, because entry 9 will supply the block. Sets of parts are
+passed as bit masks, here 0b10. The state machine defines what a *part* is: for a chunkserver, it is a block.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from struct import Struct
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from curve_storage.consensus.api import Buffer
 from curve_storage.consensus.entry import LogEntry
@@ -51,6 +55,20 @@ class PayloadWrite(Protocol):
     def sync(self) -> None: ...
 
 
+class LoadedPayload(NamedTuple):
+    """The command of an external entry, with its payload.
+
+    Attributes:
+        header: The entry's header. If parts are missing, it is instead that of a command that writes the other parts
+            and marks the missing ones as bad, so that a follower never serves wrong data for them.
+        missing_parts: The bit mask of the parts that have been overwritten, deleted or damaged.
+    """
+
+    header: bytes
+    payload: Buffer
+    missing_parts: int
+
+
 class PayloadStore(Protocol):
     """Stores large payloads of Raft entries in their final place instead of in the WAL ("external payloads").
 
@@ -65,11 +83,11 @@ class PayloadStore(Protocol):
     def place(self, entry: LogEntry, unapplied: Sequence[LogEntry]) -> PayloadWrite | None:
         """Reserve a place outside the WAL for the payload of a new Raft entry, or return None to leave it in the WAL.
 
-        The payload is written now, ahead of the order of the log, which has two consequences:
+        The payload is written now, before the entry is committed and before earlier entries are applied. So:
 
-        - The entry may never be committed, so the write must not change the visible state.
-        - Earlier entries may be applied after the write, either for the first time or in the replay after a restart.
-          None of them may write to the same place. `unapplied` has those that have not been applied yet.
+        - The write must not change the visible state, because the entry may never be committed.
+        - No earlier entry may write to the same place when it is applied, or applied again after a restart, because
+          that would overwrite the payload. `unapplied` has the earlier entries that have not been applied yet.
         """
         ...
 
@@ -81,20 +99,15 @@ class PayloadStore(Protocol):
         ...
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
-        """Return a bit mask of the parts of `entry`'s payload outside the WAL that applying `other` can destroy.
+        """Return the parts of the external payload of `entry` that applying `other` may overwrite or delete.
 
-        When `load` reports missing parts, the leader uses this to tell those that a later entry has replaced, which is
-        harmless, from those that disk damage has lost.
+        When `load` reports missing parts, the leader asks this about the later entries. If none of them accounts for a
+        part, the disk has lost it.
         """
         ...
 
-    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
-        """Read back an entry's payload that is stored outside the WAL, so that the entry can be sent to a follower.
-
-        Returns the header, the payload, and a bit mask of the payload's missing parts. If any are missing, the header
-        is that of a command that writes the other parts and marks the missing ones as bad. The follower gets their
-        contents from a later entry or from a peer. Raises DiskFailed.
-        """
+    async def load(self, entry: LogEntry) -> LoadedPayload:
+        """Read back the payload of an external entry, so that it can be sent to a follower. Raises DiskFailed."""
         ...
 
 

@@ -239,16 +239,16 @@ async def test_host_heartbeat_is_answered_immediately(cluster: Cluster) -> None:
     second._ticker._timer.cancel()
     # With its timer stopped, only an incoming heartbeat can make the host tick.
     second._ticker.next_tick_at = 0.0
-    peer = second._peers.known[1]
+    peer = second._transport.peers.known[1]
     peer.sent = before = peer.sent - 10
     # Simulate a reconnect in progress, during which another tick would declare the peer dead.
     peer.lost_ticks = 1
     heard = peer.last_seen
-    first._post(2, [], time.monotonic())
+    first._transport._send(2, [], time.monotonic())
     await until(lambda: peer.last_seen > heard, "pulse")
     assert peer.sent == before
     peer.lost_ticks = 0
-    first._post(2, [], time.monotonic())
+    first._transport._send(2, [], time.monotonic())
     await until(lambda: peer.sent > before + 10, "answer")
     assert second._ticker.next_tick_at > time.monotonic(), "its own time goes on"
 

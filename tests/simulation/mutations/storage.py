@@ -28,12 +28,12 @@ def torn_records_are_trusted(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A truncation of the log is not recorded", LOG)
 def truncations_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
-    original = SharedLog._put
+    original = SharedLog._append_record
 
     def put(self: SharedLog, log: Any, kind: int, **fields: Any) -> bool:
         return True if kind == TRUNCATE else original(self, log, kind, **fields)
 
-    patch.setattr(SharedLog, "_put", put)
+    patch.setattr(SharedLog, "_append_record", put)
 
 
 @mutation("WAL recovery accepts old records in a reused segment, because it ignores their segment number and salt", LOG)
@@ -44,13 +44,13 @@ def stale_records_in_reused_segments_are_accepted(patch: pytest.MonkeyPatch) -> 
 
 @mutation("A new WAL segment does not repeat the state of each group", LOG)
 def new_segments_omit_group_state(patch: pytest.MonkeyPatch) -> None:
-    original = SharedLog._write
+    original = SharedLog._encode_record
 
     def write(self: SharedLog, kind: int, **fields: Any) -> None:
         if kind != STATE:
             original(self, kind, **fields)
 
-    patch.setattr(SharedLog, "_write", write)
+    patch.setattr(SharedLog, "_encode_record", write)
 
 
 @mutation("Relocated WAL entries take effect before they are durable", LOG)

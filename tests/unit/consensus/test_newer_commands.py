@@ -115,7 +115,7 @@ def test_wal_with_records_of_a_newer_version_is_not_modified(tmp_path: Path) -> 
     log = opened(tmp_path)
     group = log.create_group(5, MEMBERS)
     log.save(group, HardState(3, 1), [LogEntry(1, 3, 0, b"a")], None)
-    log._put(group, 77)
+    log._append_record(group, 77)
     log.save(group, None, [LogEntry(2, 3, 0, b"b")], None)
     commit(log)
     log.close()
@@ -138,6 +138,6 @@ def test_halted_replica_leaves_wal_space_for_other_groups(tmp_path: Path) -> Non
     assert leader.ended[-1] == b"x"
     halted = lab.members[2]
     assert halted.engine is not None and halted.status.halted
-    assert 4 <= halted.engine.log.needed_segments()[0] <= 5, "a halted replica may use about half of the eight segments"
+    assert 4 <= halted.engine.log.count_needed_segments() <= 5, "a halted replica may use about half of the 8 segments"
     assert not halted.engine.log.stalled
     assert halted.status.role is Role.FOLLOWER and halted.status.term == leader.status.term

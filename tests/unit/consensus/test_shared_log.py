@@ -86,7 +86,7 @@ def test_segments_are_recycled_when_every_group_has_passed_them(tmp_path: Path) 
     put(log, 5, 60)
     assert len(log.segments) >= 2
     log.groups[5].released = 60
-    assert log.needed_segments()[1] == [6]
+    assert log.groups_needing_oldest_segment() == [6]
     assert log.reclaim_segments() == ([], {})
     log.groups[6].released = 1
     files, bases = log.reclaim_segments()
@@ -163,7 +163,7 @@ def test_released_segments_are_kept_for_lagging_members_while_there_is_space(
     log.create_group(5, MEMBERS)
     put(log, 5, 80)
     log.groups[5].released = 80
-    assert len(log.segments) == 3 and log.needed_segments() == (0, [])
+    assert len(log.segments) == 3 and log.count_needed_segments() == 0 and log.groups_needing_oldest_segment() == []
     assert log.reclaim_segments(log.retained_segments) == ([], {})
     assert headers(log, 5)[0] == b"1"
     put(log, 5, 30)
@@ -194,7 +194,7 @@ def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> 
         put(log, 6, 20)
         assert not log.stalled
         log.groups[6].released = log.groups[6].last_index
-        if log.needed_segments()[0] > 1 and log.blocking_groups() == [5]:
+        if log.count_needed_segments() > 1 and log.blocking_groups() == [5]:
             five = log.groups[5]
             entries = five.read(3, 7, 1 << 20)
             assert log.relocate(five, entries)
@@ -268,7 +268,7 @@ def test_full_wal_defers_writes_until_segments_are_freed_and_reports_the_blockin
     log.create_group(5, MEMBERS)
     put(log, 5, 200)
     assert log.stalled
-    assert log.needed_segments() == (4, [5])
+    assert log.count_needed_segments() == 4 and log.groups_needing_oldest_segment() == [5]
     assert log.pool.files == SMALL.max_size // SMALL.segment_size
     written = log.groups[5].last_index
     assert written < 200

@@ -2,9 +2,10 @@
 
 `raft_host.RaftHost` implements `consensus.api.ConsensusHost`. Its components reach it through `context`:
 
-- `codec`, `peers` and `incarnation`: the frames between processes, and the detection of dead or restarted peers.
-- `ticker`: the single timer.
-- `checkpointer`, `relocator` and `segment_preallocator`: keep space available in the write-ahead log (WAL).
+- `transport`, `codec`, `peers` and `incarnation`: the frames between processes, and the detection of dead peers.
+- `ticker` and `flush_scheduler`: the single timer, and when the engine runs.
+- `proposal_limits`: how many proposals may be pending.
+- `checkpointer`, `relocator`, `entry_rewriter` and `segment_preallocator`: keep space in the write-ahead log (WAL).
 - `snapshot_sender` and `snapshot_receiver`: Raft snapshot transfer.
 - `payload_loader`: reads external payloads back for followers that lag.
 - `disk_watchdog` and `metrics`: monitoring.

@@ -168,7 +168,7 @@ class Checkpointer:
                 metrics.blocking_group.set(0)
                 self._logged_blocker = -1
             return
-        _, blockers = engine.log.needed_segments()
+        blockers = engine.log.groups_needing_oldest_segment()
         blocker = blockers[0] if blockers else 0
         metrics.stalled.set(1)
         metrics.blocking_group.set(blocker)

@@ -20,19 +20,15 @@ from curve_storage.wire.channel import Channel
 class PendingRequest:
     """A Raft proposal or read that is waiting for its result.
 
-    `size` is the number of bytes that count against the limits on queued proposals, and is 0 for a read.
+    `size` is the number of bytes that count against the limits on pending proposals, and is 0 for a read.
     """
 
-    __slots__ = ("_group", "_on_complete", "size")
+    __slots__ = ("group", "on_complete", "size")
 
     def __init__(self, on_complete: CompletionCallback, size: int, group: Group) -> None:
-        self._on_complete = on_complete
-        self._group = group
+        self.on_complete = on_complete
+        self.group = group
         self.size = size
-
-    def complete(self, result: Any, error: CurveError | None) -> None:
-        self._group.waiting_bytes -= self.size
-        self._on_complete(result, error)
 
 
 def future_callback(future: asyncio.Future[Any]) -> CompletionCallback:

@@ -1,19 +1,18 @@
-"""The multi-Raft host: runs the engine on an event loop, over the data-plane protocol and the write-ahead log.
+"""The multi-Raft host: runs the engine on an event loop, over the data-plane protocol and the write-ahead log (WAL).
 
-In each iteration of the event loop, the host takes the proposals and frames that have arrived, flushes the engine once,
-sends one frame to each peer, and submits one write-ahead log (WAL) batch. The next batch accumulates while one is being
-synced. Frames are sent before the local write, so that all members write in parallel (dissertation §10.2.1).
+The *engine* holds all Raft groups of the process, and performs no I/O. The host repeats one cycle for it:
 
-Nothing polls. The only timer is set for the next election, heartbeat, keepalive or maintenance run.
+1. Input arrives: a proposal (`submit`), a frame from a peer (`_on_frame`), a tick of the timer (`_on_tick`), or the end
+   of a WAL write (`_batch_done`).
+2. The host *flushes* the engine, which makes it process all pending input. This is not a disk sync.
+3. It sends the resulting messages, and starts writing the resulting WAL records as one *batch*. The next batch
+   accumulates while one is being synced.
 
-To *flush* is to let the engine process all pending input (see `multiraft.engine`); it does not mean a disk sync. The
-*backlog* is the set of groups that had more committed entries than one flush may apply. The WAL is *stalled* while it
-is full. `consensus.api.ConsensusHost` documents the public methods.
+Nothing polls. The only timer is set for the next election, heartbeat, keepalive or maintenance run. The WAL is
+*stalled* while it is full. `consensus.api.ConsensusHost` documents the public methods.
 
-A *keepalive* is a frame without messages, which shows a peer that this process is alive (see `peers`). Every frame also
-carries the sender's *incarnation*, a number that rises with each restart, and its *notice*, a 16-bit status word in
-which a chunkserver reports its free space. `notice` supplies this server's word. `notices` has those of the live peers,
-and `last_notices` those of the peers that have gone silent.
+Every frame carries the sender's *notice*, a 16-bit status word in which a chunkserver reports its free space. `notice`
+supplies this server's. `notices` has those of the live peers, and `last_notices` those of peers that have gone silent.
 """
 
 from __future__ import annotations
@@ -40,17 +39,19 @@ from curve_storage.consensus.api import (
 )
 from curve_storage.consensus.config import ConsensusConfig
 from curve_storage.consensus.host.checkpointer import Checkpointer
-from curve_storage.consensus.host.codec import BatchHeader, decode, decode_header, encode
 from curve_storage.consensus.host.context import PendingRequest, future_callback
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
+from curve_storage.consensus.host.flush_scheduler import FlushScheduler
 from curve_storage.consensus.host.incarnation import next_incarnation
 from curve_storage.consensus.host.metrics import HostMetrics
 from curve_storage.consensus.host.payload_loader import PayloadLoader
 from curve_storage.consensus.host.peers import NOTICE_RETENTION_SECONDS, Peers
+from curve_storage.consensus.host.proposal_limits import ProposalLimits
 from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from curve_storage.consensus.host.snapshot_receiver import SnapshotReceiver
 from curve_storage.consensus.host.snapshot_sender import SnapshotSender
 from curve_storage.consensus.host.ticker import Ticker
+from curve_storage.consensus.host.transport import RAFT_BATCH, RaftTransport
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.consensus.raft.messages import Message
@@ -59,7 +60,6 @@ from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.consensus.wal.writer import AdaptiveLogWriter, BatchCallback, LogWriter
 from curve_storage.errors import (
-    Corruption,
     CurveError,
     Internal,
     InvalidArgument,
@@ -70,11 +70,9 @@ from curve_storage.errors import (
 )
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Channel, ChannelPool
-from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
 
 log: Final = logs.get("consensus.host")
-_RAFT_BATCH: Final = int(MessageType.RAFT_BATCH)
 _EXIT_DISK_FAILED: Final = 70
 _MAINTENANCE_INTERVAL_SECONDS: Final = 1.0
 """Seconds between maintenance runs, which start checkpoints, prepare WAL segments and publish metrics."""
@@ -129,21 +127,17 @@ class RaftHost:
         self._rng = rng
         self._on_fatal = on_fatal
         self._running = False
-        # Whether the engine has new input, and whether `_run_queued_flush` is scheduled on the event loop.
-        self._flush_due = False
-        self._flush_queued = False
+        self._flushes = FlushScheduler(server, self._flush, lambda: bool(self.engine.backlog))
         # Whether a WAL batch is being written. There is at most one at a time.
         self.syncing = False
         self._loop: asyncio.AbstractEventLoop
-        self._peers: Peers
-        self._peers_changed = True
+        self._transport: RaftTransport
         self._incarnation = 0
         self._ticker = Ticker(clock, self.config.tick, self._due, self._on_tick)
         self._sync = log_sync(self._batch_done)
         self._maintenance = ThreadPoolExecutor(1, thread_name_prefix="log-maintenance")
         self._tasks = TaskSet(_log_failure)
-        self._inflight_requests = 0
-        self._inflight_bytes = 0
+        self._proposals = ProposalLimits(self.config)
         self._last_maintenance_at = 0.0
         self._segments = SegmentPreallocator(self)
         self.disk_watchdog = DiskWatchdog(self._monotonic, lambda: self.engine.log.stalled)
@@ -152,8 +146,7 @@ class RaftHost:
         self._sender = SnapshotSender(self)
         self._receiver = SnapshotReceiver(self)
         self._server = server
-        server.after_frames = self._flush_if_due
-        server.handle(_RAFT_BATCH, self._on_batch, scope="cluster")
+        server.handle(RAFT_BATCH, self._on_frame, scope="cluster")
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -163,6 +156,7 @@ class RaftHost:
         Raises DiskFailed or Corruption if the WAL cannot be opened.
         """
         self._loop = asyncio.get_running_loop()
+        self._flushes.start()
 
         def open_log() -> SharedLog:
             disk = RealDisk(self._directory)
@@ -173,19 +167,19 @@ class RaftHost:
             return opened
 
         shared = await self.in_background(open_log)
-        for description in shared.damage:
-            log.error("found a damaged record in the write-ahead log", what=description)
-        for group_id, group in shared.groups.items():
-            if group.corrupt:
-                log.error(
-                    "replica is damaged and will not take part in its Raft group",
-                    group=group_id,
-                    reason=group.corrupt,
-                    hint="Rebuild the replica from its peers: remove it from this server, then add the server to "
-                    "the group again",
-                )
+        _log_damage(shared)
         self.engine = MultiRaftEngine(self.member_id, shared, self.config.raft, self._rng, self)
-        self._peers = Peers(self.config.raft, self.engine, self.notices, self.last_notices)
+        self._transport = RaftTransport(
+            self.engine,
+            Peers(self.config.raft, self.engine, self.notices, self.last_notices),
+            pool=self._pool,
+            addresses=self._addresses,
+            ticker=self._ticker,
+            metrics=self.metrics,
+            incarnation=self._incarnation,
+            notice=self._notice_to_send,
+            max_frame_bytes=self.config.max_frame_bytes,
+        )
         self._sync.start()
         self._running = True
         self._receiver.register(self._server)
@@ -202,7 +196,7 @@ class RaftHost:
                 group.raft.resign(now)
                 self.engine.mark_dirty(group)
         # Send the resignations now, because nothing is flushed once `_running` is false.
-        self._flush()
+        self._flushes.flush_now()
         self._running = False
         self._ticker.stop()
         self._tasks.cancel()
@@ -237,48 +231,21 @@ class RaftHost:
 
     # --- flushing ----------------------------------------------------------------------------------------------------
 
-    # A flush lets the engine process its pending work. It applies a bounded number of committed entries, and leaves the
-    # rest as a *backlog*. `schedule` asks for a flush by setting `_flush_due`. The flush then runs in one of two ways:
-    #
-    #     `_flush_if_due`      At once, such as after the last of the received frames. It skips the backlog.
-    #     `_run_queued_flush`  In the next iteration of the event loop (`_flush_queued`). It continues the backlog.
-    #
-    # An iteration can have many flushes of the first kind, but only one of the second. A long backlog therefore cannot
-    # block the event loop.
-
     def schedule(self) -> None:
-        if not self._flush_due:
-            self._flush_due = True
-            # While the server is dispatching frames, it triggers the flush itself after the last one.
-            if not self._server.receiving:
-                self._queue_flush()
+        """Have the engine flushed soon, because it has new input."""
+        self._flushes.request()
 
-    def _queue_flush(self) -> None:
-        """Flush in the next iteration of the event loop."""
-        if not self._flush_queued:
-            self._flush_queued = True
-            self._loop.call_soon(self._run_queued_flush)
-
-    def _run_queued_flush(self) -> None:
-        self._flush_queued = False
-        if self._flush_due or self.engine.backlog:
-            self._flush(with_backlog=True)
-
-    def _flush_if_due(self) -> None:
-        if self._flush_due:
-            self._flush()
-
-    def _flush(self, with_backlog: bool = False) -> None:
-        self._flush_due = False
+    def _flush(self, with_backlog: bool) -> None:
+        """Flush the engine. Its *backlog* is the committed entries that earlier flushes have left unapplied."""
         if not self._running:
             return
         engine = self.engine
         now = self._monotonic()
         try:
-            # `flush` returns False if a backlog remains. It dispatches before it applies entries, so the second
-            # dispatch sends what it has produced since.
-            if not engine.flush(now, self._dispatch, with_backlog):
-                self._queue_flush()
+            is_backlog_empty = engine.flush(now, self._dispatch, with_backlog)
+            if not is_backlog_empty:
+                self._flushes.queue()
+            # The engine dispatches before it applies entries. Send what it has produced since.
             self._dispatch()
             # A full WAL needs maintenance at the next tick, whatever the deadlines of the groups are.
             due = now if engine.log.stalled else engine.due
@@ -292,18 +259,13 @@ class RaftHost:
             self.fatal(Internal(f"{type(error).__name__}: {error}", where=f"member {self.member_id}"))
 
     def _dispatch(self) -> None:
-        """Send the outgoing messages, then submit a WAL batch. In this order, all members write in parallel."""
-        engine = self.engine
-        if engine.outgoing:
-            now = self._monotonic()
-            outgoing = engine.outgoing
-            engine.outgoing = {}
-            for member_id, messages in outgoing.items():
-                self._post(member_id, messages, now)
+        """Send the outgoing messages, then start a WAL batch. In this order, all members write in parallel."""
+        if self.engine.outgoing:
+            self._transport.send_outgoing(self._monotonic())
         if not self.syncing:
-            self._submit()
+            self._start_batch()
 
-    def _submit(self) -> None:
+    def _start_batch(self) -> None:
         """Start writing the records that have accumulated, if any. No other batch may be in progress."""
         engine = self.engine
         if engine.log.stalled:
@@ -327,90 +289,35 @@ class RaftHost:
         self.metrics.counted_log_bytes += batch.size
         self.metrics.counted_external_bytes += batch.payload_size
         self.engine.batch_done(batch)
-        self._flush()
+        self._flushes.flush_now()
         if self._running and self.engine.log.pool.needs_more_files():
             self._segments.prepare()
 
     # --- network -----------------------------------------------------------------------------------------------------
 
     def channel(self, member_id: int) -> Channel | None:
-        address = self._addresses.address(member_id)
-        return self._pool.channel(address) if address else None
+        return self._transport.channel(member_id)
 
-    def _post(self, member_id: int, messages: list[Message], now: float) -> None:
-        """Send messages to a peer on a best-effort basis. An empty list sends a keepalive frame."""
-        peer = self._peers.known.get(member_id)
-        channel = self.channel(member_id)
-        if channel is None:
-            return
-        # Stop sending this server's status word if its disk has hung for a long time, so that a stale report of low
-        # space cannot keep blocking writes on the peers.
-        hung = self.disk_watchdog.longest_wait_seconds(now) > NOTICE_RETENTION_SECONDS
-        head = BatchHeader(self.member_id, member_id, self._incarnation, 0 if hung else self.notice())
-        for meta, payload in encode(head, messages, self.config.max_frame_bytes):
-            if channel.post(_RAFT_BATCH, meta, payload):
-                self.metrics.counted_sent += 1
-                if peer is not None:
-                    peer.sent = now
-            else:
-                self.metrics.counted_unsent += 1
+    def _on_frame(self, request: Request) -> None:
+        if self._running and self._transport.receive(request, self._monotonic()):
+            self.schedule()
 
-    def _on_batch(self, request: Request) -> None:
-        """Pass the messages of a peer's RAFT_BATCH frame to the engine."""
-        if not self._running:
-            return
-        head = decode_header(request.meta)
-        if head.destination != self.member_id:
-            log.warning(
-                "dropping a Raft frame addressed to another member; the sender has a stale address",
-                sender=head.source,
-                destination=head.destination,
-            )
-            return
-        now = self._monotonic()
-        if not self._peers.received(head.source, head.incarnation, now, head.notice):
-            return
-        try:
-            messages = decode(request.meta, request.payload)
-        except Corruption as error:
-            log.warning("dropping a corrupt Raft frame", error=str(error))
-            return
-        peer = self._peers.known[head.source]
-        if not messages and not peer.lost_ticks and self._peers.is_keepalive_due(peer, now):
-            # A frame without messages is a keepalive. Ours is due too, and ticks send keepalives, so tick now to save
-            # this process a separate wakeup.
-            # Do not do so while our connection to the peer is down. Each tick then raises `lost_ticks`, and at two, the
-            # groups that the peer leads start elections. An extra tick would hasten that, although the peer is alive.
-            self._ticker.tick_now()
-        for message in messages:
-            self.engine.step(message, now)
-        self.schedule()
+    def _notice_to_send(self, now: float) -> int:
+        # Send none if the disk has hung for long, so that a stale report of low space cannot block the peers' writes.
+        is_disk_hung = self.disk_watchdog.longest_wait_seconds(now) > NOTICE_RETENTION_SECONDS
+        return 0 if is_disk_hung else self.notice()
 
     # --- time --------------------------------------------------------------------------------------------------------
 
     def _on_tick(self, now: float) -> None:
         """Check the liveness of peers, run the Raft timers, send keepalives, and run maintenance if it is due."""
-        engine = self.engine
-        peers = self._peers
-        if self._peers_changed:
-            self._peers_changed = False
-            members: set[int] = set()
-            for group in engine.groups.values():
-                members |= group.membership.members
-            peers.retain(members, now)
-        for peer in peers.known.values():
-            channel = self.channel(peer.member_id)
-            if channel is not None:
-                peers.update_connection(peer, channel.connected, now)
-        peers.tick(now)
-        engine.tick(now)
-        self._flush()
+        self._transport.check_peers(now)
+        self.engine.tick(now)
+        self._flushes.flush_now()
         if not self._running:
             return
         # Decide on keepalives after the flush, because any frame that it sent also counts as one.
-        for peer in list(peers.known.values()):
-            if peers.is_keepalive_due(peer, now):
-                self._post(peer.member_id, [], now)
+        self._transport.send_keepalives(now)
         if now >= self._next_maintenance_at():
             self._last_maintenance_at = now
             self._run_maintenance(now)
@@ -425,38 +332,37 @@ class RaftHost:
         return self._last_maintenance_at + idle
 
     def _due(self, now: float) -> float:
+        """Return when the next tick is needed."""
         # When idle, let maintenance be up to twice as late: it then runs during a wakeup for keepalives and needs no
         # wakeup of its own.
-        return min(self.engine.due, self._peers.due(now), self._next_maintenance_at(2 * _MAINTENANCE_INTERVAL_SECONDS))
+        maintenance_at = self._next_maintenance_at(idle=2 * _MAINTENANCE_INTERVAL_SECONDS)
+        return min(self.engine.due, self._transport.peers.due(now), maintenance_at)
 
     def _run_maintenance(self, now: float) -> None:
         """Free and prepare WAL space, start due checkpoints, clean up after Raft snapshots, and publish metrics."""
         engine = self.engine
         # Recycle the WAL segments that no group needs any more, and start the checkpoints that will free further ones.
-        # The order does not matter, because `tick` counts only the segments that are still needed.
         self._checkpointer.release()
         self._checkpointer.tick(now)
-        # An empty batch proves to recovery that the last real one was synced, so damage to it is not taken for a tear.
+        # The end mark, an empty batch, proves to recovery that the batch before it was synced.
         if not self.syncing and engine.log.mark_end_if_idle():
-            self._submit()
+            self._start_batch()
         self._receiver.expire(now)
         # The WAL keeps the entries that follow a sent snapshot, so that its receiver can catch up. Stop keeping them
         # for receivers that have done so, have left, or take too long.
         self._sender.unpin(now)
         if engine.log.pool.needs_more_files() or (engine.log.stalled and not engine.log.pool.free):
             self._segments.prepare()
-        self.metrics.inflight.set(self._inflight_bytes)
+        self.metrics.inflight.set(self._proposals.pending_bytes)
         self.metrics.publish(engine)
 
-    # --- EngineListener ----------------------------------------------------------------------------------------------
+    # --- calls from the engine (EngineListener) ----------------------------------------------------------------------
 
     def done(self, token: PendingRequest, result: Any, error: CurveError | None = None) -> None:
-        # Only proposals count against the limits. The size of a read is 0.
+        # A read has the size 0, and does not count against the limits.
         if token.size:
-            self._inflight_requests -= 1
-            self._inflight_bytes -= token.size
-        # This also subtracts the size from the group's `waiting_bytes`.
-        token.complete(result, error)
+            self._proposals.remove(token.group, token.size)
+        token.on_complete(result, error)
 
     def failed(self, token: PendingRequest, error: CurveError) -> None:
         self.done(token, None, error)
@@ -465,7 +371,7 @@ class RaftHost:
         self._sender.start(group, member_id)
 
     def members_changed(self, group: Group) -> None:
-        self._peers_changed = True
+        self._transport.have_members_changed = True
 
     def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
         return self._loader.hold_back(group, messages)
@@ -481,7 +387,7 @@ class RaftHost:
             log.error(
                 "replica is damaged and will not take part in its Raft group", group=group, reason=replica.log.corrupt
             )
-        self._peers_changed = True
+        self._transport.have_members_changed = True
         machine.on_membership(replica.membership)
         self.schedule()
 
@@ -490,12 +396,12 @@ class RaftHost:
         if replica is not None and replica.raft is not None and replica.raft.role is Role.LEADER:
             replica.raft.resign(self._monotonic())
             self.engine.mark_dirty(replica)
-            self._flush()
+            self._flushes.flush_now()
         self._receiver.drop(group)
         self._sender.drop(group)
         removed: asyncio.Future[None] = self._loop.create_future()
         self.engine.remove_group(group, lambda: None if removed.done() else removed.set_result(None))
-        self._peers_changed = True
+        self._transport.have_members_changed = True
         self.schedule()
         await removed
 
@@ -518,26 +424,19 @@ class RaftHost:
             raise InvalidArgument(
                 "cannot propose a command with an empty header, which is reserved for internal Raft entries"
             )
-        if (
-            self._inflight_requests >= self.config.max_queued_requests
-            or self._inflight_bytes + size > self.config.max_queued_bytes
-            # A full WAL still accepts one proposal per group, because the cause may be a hung disk. A leader notices a
-            # hung disk, and hands over, only if it has an entry that does not become durable. `waiting_bytes` is the
-            # size of the group's unfinished proposals.
-            or (engine.log.stalled and replica.waiting_bytes > 0)
-            # A group without a quorum keeps its uncommitted entries, and thereby old WAL segments. They must stay small
-            # enough to be relocated, that is, rewritten at the end of the WAL, or the WAL could fill up.
-            or replica.waiting_bytes > engine.log.max_entry
-        ):
-            raise self._overloaded_error()
+        if not self._proposals.has_room(replica, size, engine.log):
+            self.metrics.overloaded.inc()
+            raise Overloaded(
+                self._proposals.describe_overload(engine.log),
+                where=f"member {self.member_id}",
+                todo="Retry in a moment",
+            )
         if size > engine.log.max_entry:
             raise ResourceExhausted(
                 f"a command of {size} bytes is too large for the write-ahead log", where=f"group {group}"
             )
         engine.propose(replica, header, payload, PendingRequest(on_complete, size, replica))
-        self._inflight_requests += 1
-        self._inflight_bytes += size
-        replica.waiting_bytes += size
+        self._proposals.add(replica, size)
         self.metrics.counted_proposals += 1
         self.schedule()
 
@@ -545,14 +444,6 @@ class RaftHost:
         error = self.fatal_error
         what = f"this server has failed: {error.what}" if error else "this server is shutting down"
         return Unavailable(what, where=f"member {self.member_id}", todo="Send the request to another replica")
-
-    def _overloaded_error(self) -> CurveError:
-        self.metrics.overloaded.inc()
-        what = f"too many pending Raft proposals: {self._inflight_requests} commands with {self._inflight_bytes} bytes"
-        if self.engine.log.stalled:
-            _, blockers = self.engine.log.needed_segments()
-            what = "the write-ahead log is full" + (f": group {blockers[0]} is being checkpointed" if blockers else "")
-        return Overloaded(what, where=f"member {self.member_id}", todo="Retry in a moment")
 
     def lease_valid(self, group: int) -> bool:
         replica = self.engine.groups.get(group)
@@ -605,6 +496,20 @@ class RaftHost:
         """
         self.engine.set_apply_paused(group, paused)
         self.schedule()
+
+
+def _log_damage(wal: SharedLog) -> None:
+    for description in wal.damage:
+        log.error("found a damaged record in the write-ahead log", what=description)
+    for group_id, group in wal.groups.items():
+        if group.corrupt:
+            log.error(
+                "replica is damaged and will not take part in its Raft group",
+                group=group_id,
+                reason=group.corrupt,
+                hint="Rebuild the replica from its peers: remove it from this server, then add the server to "
+                "the group again",
+            )
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:

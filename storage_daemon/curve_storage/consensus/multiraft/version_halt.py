@@ -57,7 +57,7 @@ class VersionHalt:
         Entries that cannot be applied stay in the WAL, which other groups need too. The replica catches up after its
         upgrade.
         """
-        needed, _groups = log.needed_segments()
+        needed = log.count_needed_segments()
         return needed * 2 >= log.pool.limit
 
     def transfer_leadership(self, raft: Raft, now: float) -> None:

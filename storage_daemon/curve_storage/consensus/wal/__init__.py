@@ -9,9 +9,9 @@ the state of every group, so nothing else is lost with the older ones. If a sing
 are rewritten at the end of the WAL.
 
 - `record` and `group_state`: the on-disk format.
-- `disk` and `segment`: file operations and the pool of segment files.
+- `disk`, `segment` and `segment_pool`: file operations, segments, and the pool of their files.
 - `group_index`: each group's hard state and the positions of its entries.
-- `appender`, `relocation` and `shared_log`: three layers of one class hierarchy. Use `shared_log.SharedLog`.
+- `appender`, `relocation`, `reclamation` and `shared_log`: the layers of the class `shared_log.SharedLog`.
 - `recovery`: reads the segments at startup.
 - `writer`: writes the batches, on the event loop or in a thread.
 """

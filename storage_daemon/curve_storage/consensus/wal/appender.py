@@ -16,7 +16,7 @@ The methods of `LogAppender` are private because only its subclasses call them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from crc32c import crc32c
 
@@ -37,7 +37,8 @@ from curve_storage.consensus.wal.record import (
     pack_header,
     record_length,
 )
-from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, SegmentPool, WalSegment
+from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, WalSegment
+from curve_storage.consensus.wal.segment_pool import SegmentPool
 from curve_storage.errors import Internal, InvalidArgument
 
 _JOIN_BELOW: Final = 1024
@@ -73,6 +74,14 @@ class CopyProgress:
         return self.first + len(self.moves)
 
 
+class Truncation(NamedTuple):
+    """A record has removed or replaced the entries of `group` after `last_index`, some of which are in `segment`."""
+
+    segment: WalSegment
+    group: int
+    last_index: int
+
+
 class WalBatch:
     """The writes of one group commit, and the index changes that take effect once they are durable.
 
@@ -84,14 +93,15 @@ class WalBatch:
         tokens: Opaque values by which the callers that appended the records are notified when they are durable.
         size: The number of bytes to write to the WAL itself.
         sequence: The sequence number of the last segment written.
-        lowered: The (segment, group, new last index in that segment) for each truncation.
-        dropped: The groups that this batch removes.
+        truncations: The truncations that affect older segments.
+        removed_groups: The groups that this batch removes.
         moved: The groups that this batch relocates, with their moves (see `GroupLog.move`).
         copied: The multi-batch copies that this batch completes.
     """
 
     __slots__ = (
-        "copied", "dropped", "lowered", "moved", "parts", "payload_size", "payloads", "sequence", "size", "tokens",
+        "copied", "moved", "parts", "payload_size", "payloads", "removed_groups", "sequence", "size", "tokens",
+        "truncations",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -101,8 +111,8 @@ class WalBatch:
         self.tokens: list[Any] = []
         self.size = 0
         self.sequence = 0
-        self.lowered: list[tuple[WalSegment, int, int]] = []
-        self.dropped: list[int] = []
+        self.truncations: list[Truncation] = []
+        self.removed_groups: list[int] = []
         self.moved: list[tuple[GroupLog, list[EntryMove]]] = []
         self.copied: list[CopyProgress] = []
 
@@ -137,17 +147,17 @@ class LogAppender:
         self._buffers: list[Buffer] = []
         self._current: WalSegment
 
-    def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
+    def _append_record(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
         """Append a group's WAL record other than a log entry, such as a vote. Returns False if the WAL is full."""
         if len(header) > MAX_HEADER:
             raise InvalidArgument(f"a log record of {len(header)} bytes is too large", where=f"group {log.group}")
         if not self._reserve_space(record_length(len(header), 0)):
             return False
         log.chain += 1
-        self._write(kind, chain=log.chain, group=log.group, term=term, index=index, header=header)
+        self._encode_record(kind, chain=log.chain, group=log.group, term=term, index=index, header=header)
         return True
 
-    def _write(
+    def _encode_record(
         self, kind: int, *, chain: int = 0, group: int = 0, term: int = 0, index: int = 0, header: bytes = b""
     ) -> None:
         """Add a record without a payload to the open part. The caller must have reserved the space."""
@@ -167,17 +177,24 @@ class LogAppender:
         """
         size = self._config.segment_size
         # The additional HEADER_SIZE is for the BATCH record that may have to precede the record.
-        if self._current.tail + length + HEADER_SIZE > size and not self._roll():
+        if self._current.tail + length + HEADER_SIZE > size and not self._start_segment():
             return False
         if self._current.tail + length + HEADER_SIZE > size:
             raise Internal(f"a record of {length} bytes does not fit a segment", where="log", todo="Raise segment_size")
         if not self._buffers:
-            # Each contiguous write starts with a BATCH record, which proves that everything before it was synced.
-            self._batch.parts.append((self._current.file, self._current.tail, self._buffers))
-            self._write(BATCH)
+            self._open_part_with_batch_record()
         return True
 
-    def _roll(self) -> bool:
+    def _open_part(self) -> None:
+        """Begin a contiguous write at the tail of the current segment. No other part may be open."""
+        self._batch.parts.append((self._current.file, self._current.tail, self._buffers))
+
+    def _open_part_with_batch_record(self) -> None:
+        """Begin a contiguous write with a BATCH record, which proves to recovery that all earlier data was synced."""
+        self._open_part()
+        self._encode_record(BATCH)
+
+    def _start_segment(self) -> bool:
         """Start a new segment, which begins with the state of every group. Returns False if no file is ready."""
         file = self.pool.take()
         if file is None:
@@ -191,25 +208,22 @@ class LogAppender:
         segment = self._current = WalSegment(sequence, self._salt(), file)
         self.segments.append(segment)
         self._files[sequence] = file
-        self._batch.parts.append((file, 0, self._buffers))
+        self._open_part()
         # A SEGMENT record reuses two fields, for the number of STATE records and the end of the previous segment.
-        self._write(SEGMENT, term=len(self.groups), index=end)
+        self._encode_record(SEGMENT, term=len(self.groups), index=end)
         for log in self.groups.values():
-            self._write(STATE, chain=log.chain, group=log.group, header=pack_state(log.state()))
+            self._encode_record(STATE, chain=log.chain, group=log.group, header=pack_state(log.state()))
         return True
 
-    def _close_part(self) -> None:
-        """End the current contiguous write to a WAL segment, and pad it with zeros to a page boundary.
-
-        The next write overwrites the padding.
-        """
+    def _close_part(self, *, padded: bool = True) -> None:
+        """End the open part, if any, and pad it with zeros to a page boundary. The next part overwrites the padding."""
         if self._buffers:
             pad = -self._current.tail % PAGE
-            if pad:
+            if padded and pad:
                 self._buffers.append(ZERO_PAGE[:pad])
             self._buffers = []
 
-    def _write_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:
+    def _encode_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:
         """Add the record of a log entry, `length` bytes long, to the open part. The space must be reserved."""
         header = entry.header
         payload = entry.payload

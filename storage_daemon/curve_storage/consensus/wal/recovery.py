@@ -500,7 +500,7 @@ class _Replay:
         if record.type == CREATE:
             # If the group still exists, the REMOVE record of an earlier replica with the same ID has been lost. The
             # new replica's records may well be complete, but what REMOVE would have cleared, such as the old entries in
-            # `WalSegment.last`, is still there. Recovery does not sort that out, and has the replica rebuilt instead.
+            # the segments, is still there. Recovery does not sort that out, and has the replica rebuilt instead.
             is_duplicate = log is not None
             log = self._add_group(record.group)
             if is_duplicate:
@@ -565,7 +565,7 @@ class _Replay:
             log.append_position(record.position, record.term, segment.sequence, offset, record.length)
             if record.kind == CONFIG:
                 log.configs.append(LoggedMembership(record.position, unpack_membership(header)))
-            segment.last[log.group] = record.position
+            segment.last_index_of[log.group] = record.position
         elif record_type == HARD:
             # In this record type, `position` is the vote instead of a log index.
             log.set_hard(HardState(record.term, record.position))
@@ -576,8 +576,8 @@ class _Replay:
             self._copies.pop(log.group, None)
             log.truncate(record.position, record.term)
             for other in self._result.segments:
-                if other.last.get(log.group, 0) >= record.position:
-                    other.last[log.group] = record.position - 1
+                if other.last_index_of.get(log.group, 0) >= record.position:
+                    other.last_index_of[log.group] = record.position - 1
         elif record_type == CREATE:
             log.create(unpack_membership(header))
         elif record_type == RESTORE_BEGIN:
@@ -606,7 +606,7 @@ class _Replay:
             if copies is None or copies.next != index:
                 raise Corruption(f"the relocated copy of Raft entry {index} is out of sequence in the write-ahead log")
             copies.entries.append(EntryCopy(record.term, pack_position(segment.sequence, offset), record.length))
-            segment.last[group] = max(segment.last.get(group, 0), index)
+            segment.last_index_of[group] = max(segment.last_index_of.get(group, 0), index)
         # The record is COPY_END. If no copies were read, they were in segments that have been reclaimed.
         elif copies is not None:
             del self._copies[group]
@@ -620,4 +620,4 @@ class _Replay:
     def _discard_entries(self, group: int) -> None:
         self._copies.pop(group, None)
         for segment in self._result.segments:
-            segment.last.pop(group, None)
+            segment.last_index_of.pop(group, None)

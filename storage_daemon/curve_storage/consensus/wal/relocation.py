@@ -1,33 +1,34 @@
 """Rewrite long-lived entries at the end of the write-ahead log (WAL), so that their old segments can be reclaimed.
 
 All Raft groups share the WAL, and its segments are reclaimed oldest first, so one group that still needs a few old
-entries would keep every later segment in use. `WalSegment.last` has the highest index for which each group needs a
-segment, and a relocation frees the segment by lowering that index. This must wait until the new records are durable.
+entries would keep every later segment in use. `WalSegment.last_index_of` has the highest index for which each group
+needs a segment. A *relocation* lowers that index in the old segments, but only once the new records are durable.
 
-A *batch* is everything that is appended between two disk writes. It consists of contiguous *parts*, each of which is
-synced before the next is written.
+Appending performs no I/O. It encodes records into a *batch*, which is written later. A batch is a list of *parts*,
+which are contiguous writes, and each part is synced before the next is written. Records go into the *open* part, at the
+offset `tail` of the current segment.
 
-Entries that fit into one batch are moved by `relocate`. Larger amounts are copied over many batches and segments while
-other appends continue: call `begin_copying`, then `copy` as often as needed, then `end_copying`. The copies replace the
-originals only when the final record is durable. A truncation, a snapshot or the removal of the group before that
-cancels the copy.
+There are two ways to relocate entries:
 
-A group's log holds the entries after `base_index`, and still needs those after `releasable()`. The base class adds
-records to the open part at `segment.tail`, and advances that: `_write_entry` adds a log entry, and `_write` any other
-record. Both assume that there is space. `_put` is a `_write` that first reserves the space and numbers the record.
+- `relocate` moves entries that fit into one batch.
+- Larger amounts are copied over many batches and segments while other appends continue: call `begin_copying`, then
+  `copy` as often as needed, then `end_copying`. The copies replace the originals only when the final record is durable.
+  A truncation, a snapshot or the removal of the group before that cancels the copy.
+
+A group's log holds the entries after `base_index`, and still needs those after `releasable()`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import LogEntry
-from curve_storage.consensus.wal.appender import CopyProgress, LogAppender, WalBatch
+from curve_storage.consensus.wal.appender import CopyProgress, LogAppender, Truncation, WalBatch
 from curve_storage.consensus.wal.disk import Disk
 from curve_storage.consensus.wal.group_index import EntryMove, GroupLog
 from curve_storage.consensus.wal.record import (
-    BATCH,
     COPIED,
     COPY,
     COPY_END,
@@ -39,6 +40,9 @@ from curve_storage.consensus.wal.record import (
 )
 from curve_storage.consensus.wal.segment import release_copied
 
+_GAP_SIZE: Final = 2 * HEADER_SIZE
+"""The space for a BATCH and a TRUNCATE record, each of which is only a header."""
+
 
 class RelocatingAppender(LogAppender):
     """The WAL layer that rewrites old entries at the end of the log, so that their segments can be reclaimed."""
@@ -47,7 +51,7 @@ class RelocatingAppender(LogAppender):
         super().__init__(disk, config, salt)
         self.relocating: set[int] = set()
         """The groups whose entries move to new positions when a pending batch becomes durable."""
-        self._copyings: dict[int, CopyProgress] = {}
+        self._unfinished_copies: dict[int, CopyProgress] = {}
 
     def relocate(self, log: GroupLog, entries: list[LogEntry]) -> bool:
         """Rewrite the group's last entries, which must all be durable, at the end of the WAL in one batch.
@@ -61,57 +65,67 @@ class RelocatingAppender(LogAppender):
             after step 2:   | BATCH, TRUNCATE | entries |             uses the new entries
             after step 3:   | BATCH, TRUNCATE | entries | BATCH |     also knows that they were synced
 
+        A BATCH record tells recovery that everything before it was synced. Without step 3, recovery would take later
+        damage to the entries for a torn write.
+
         Returns:
             False if there is no space, or if these are no longer the group's last entries (a new leader may have
                 replaced them since they were read).
         """
-        size = self._config.segment_size
-        lengths = [record_length(len(entry.header), len(entry.payload)) for entry in entries]
-        # The entries need a BATCH and a TRUNCATE record before them, and a BATCH record after them.
-        total = 3 * HEADER_SIZE + sum(lengths)
         first = entries[0].index
-        if log.group in self.relocating or entries[-1].index != log.last_index or first <= log.base_index:
+        if log.group in self.relocating or not _are_last_entries(log, entries):
             return False
-        if any(entry.term != log.term_at(entry.index) for entry in entries):
+        if not self._make_room_in_one_segment(_GAP_SIZE + sum(_length_of(entry) for entry in entries) + HEADER_SIZE):
             return False
-        # The entries must lie in one segment. A new segment begins with the state of every group, so start one only if
-        # the entries leave a quarter of it for that. The second check covers states that turn out to be larger.
-        if self._current.tail + total > size and (total > size * 3 // 4 or not self._roll()):
-            return False
-        if self._current.tail + total > size:
-            return False
-        # Step 1: the entries. A group's records are numbered in their order on disk (`chain`), and recovery takes a
-        # missing number for a lost record. The TRUNCATE record will precede the entries, so set its number aside.
         self._close_part()
-        segment = self._current
-        start = segment.tail
-        chain = log.chain + 1
+        # Leave the gap. A group's records are numbered in their order on disk (`chain`), so that recovery notices a
+        # lost one. The TRUNCATE record therefore takes its number before the entries do.
+        gap_offset = self._current.tail
+        self._current.tail += _GAP_SIZE
         log.chain += 1
-        segment.tail += 2 * HEADER_SIZE
-        # This opens a part. The writes fill the list `_buffers`, until `_close_part` replaces it with a new one.
-        self._batch.parts.append((segment.file, segment.tail, self._buffers))
-        moves = []
-        for entry, length in zip(entries, lengths, strict=True):
-            moves.append(self._move_to_tail(log, entry.index))
-            self._write_entry(log, entry, length)
-        self._close_part()
-        # Step 2: fill the gap. This part is closed without `_close_part`, whose padding would overwrite the entries.
-        end = segment.tail
-        segment.tail = start
-        self._batch.parts.append((segment.file, start, self._buffers))
-        self._write(BATCH)
-        self._write(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
-        self._buffers = []
-        segment.tail = end
-        # Step 3: reserving space opens a part with a BATCH record. Without it, recovery would take later damage to the
-        # entries for a torn write.
-        self._reserve_space(0)
+        truncate_chain = log.chain
+
+        moves = self._write_entries_again(log, entries)  # Step 1
+        self._fill_gap(log, offset=gap_offset, chain=truncate_chain, first=first)  # Step 2
+        self._open_part_with_batch_record()  # Step 3
+
         # No segment is needed for the originals any more, but the current one is needed for the new entries.
-        self._release_after(log.group, first - 1)
-        segment.last[log.group] = log.last_index
+        self._release_entries_after(log.group, first - 1)
+        self._current.last_index_of[log.group] = log.last_index
         self._batch.moved.append((log, moves))
         self.relocating.add(log.group)
         return True
+
+    def _make_room_in_one_segment(self, length: int) -> bool:
+        """Start a new segment unless the current one has `length` bytes left. Return whether they are available now."""
+        size = self._config.segment_size
+        if self._current.tail + length <= size:
+            return True
+        # A new segment begins with the state of every group. Start one only if a quarter of it is left for that.
+        if length > size * 3 // 4 or not self._start_segment():
+            return False
+        # The states may have taken more than the quarter.
+        return self._current.tail + length <= size
+
+    def _write_entries_again(self, log: GroupLog, entries: list[LogEntry]) -> list[EntryMove]:
+        """Add a part with the entries to the batch, and return their old and new positions."""
+        moves = []
+        self._open_part()
+        for entry in entries:
+            moves.append(self._move_to_tail(log, entry.index))
+            self._encode_entry(log, entry, _length_of(entry))
+        self._close_part()
+        return moves
+
+    def _fill_gap(self, log: GroupLog, *, offset: int, chain: int, first: int) -> None:
+        """Add a part at `offset` to the batch, which truncates the group's log from the entry `first` on."""
+        end = self._current.tail
+        self._current.tail = offset
+        self._open_part_with_batch_record()
+        self._encode_record(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
+        # Padding would overwrite the entries that follow the gap.
+        self._close_part(padded=False)
+        self._current.tail = end
 
     def _move_to_tail(self, log: GroupLog, index: int) -> EntryMove:
         """Describe the move of an entry to the position at which the next record will be written."""
@@ -124,10 +138,10 @@ class RelocatingAppender(LogAppender):
         """
         if log.group in self.relocating or self.groups.get(log.group) is not log:
             return None
-        copying = self._copyings.get(log.group)
+        copying = self._unfinished_copies.get(log.group)
         # An unfinished copy is started again if the group no longer needs its first entries.
         if copying is None or copying.first <= log.releasable():
-            copying = self._copyings[log.group] = CopyProgress(log, log.releasable() + 1)
+            copying = self._unfinished_copies[log.group] = CopyProgress(log, log.releasable() + 1)
         return copying
 
     def copy(self, copying: CopyProgress, entries: list[LogEntry]) -> int:
@@ -138,60 +152,77 @@ class RelocatingAppender(LogAppender):
         log = copying.log
         group = copying.log.group
         for count, entry in enumerate(entries):
-            length = record_length(len(entry.header), len(entry.payload))
+            length = _length_of(entry)
+            # The additional header is for a COPY record.
             if not self._reserve_space(HEADER_SIZE + length):
                 return count
             segment = self._current
-            # Each segment gets its own COPY record, because the earlier ones may be reclaimed before it.
+            # A COPY record announces the copies. Each segment gets one, because earlier ones may be reclaimed first.
             if segment.sequence != copying.segment:
                 copying.segment = segment.sequence
-                self._put(log, COPY, term=log.term_at(entry.index - 1), index=entry.index)
+                self._append_record(log, COPY, term=log.term_at(entry.index - 1), index=entry.index)
             copying.moves.append(self._move_to_tail(log, entry.index))
-            segment.last[group] = max(segment.last.get(group, 0), entry.index)
-            self._write_entry(log, entry, length, COPIED)
+            segment.last_index_of[group] = max(segment.last_index_of.get(group, 0), entry.index)
+            self._encode_entry(log, entry, length, COPIED)
         return len(entries)
 
     def end_copying(self, copying: CopyProgress) -> bool:
-        """Append the WAL record that makes relocated entries replace their originals.
-
-        Returns False if there is no space.
+        """Append the record that makes the copies replace their originals, or return False if there is no space.
 
         The copy must not have been cancelled. The change takes effect when the current batch is durable.
         """
         log = copying.log
-        if not self._put(log, COPY_END, index=copying.next - 1):
+        if not self._append_record(log, COPY_END, index=copying.next - 1):
             return False
-        del self._copyings[log.group]
+        del self._unfinished_copies[log.group]
         self.relocating.add(log.group)
         self._batch.copied.append(copying)
         return True
 
-    def _drop_copying(self, group: int) -> None:
-        copying = self._copyings.pop(group, None)
+    def _cancel_copy(self, group: int) -> None:
+        copying = self._unfinished_copies.pop(group, None)
         if copying is not None:
             copying.cancelled = True
 
-    def _apply_relocations(self, batch: WalBatch) -> None:
-        """Update the in-memory positions of the WAL entries that this batch, which is now durable, has relocated."""
+    def _release_entries_after(self, group: int, last_index: int) -> None:
+        """Stop keeping segments for the group's entries after `last_index`, because a record has just replaced them.
+
+        Older segments stay in use until that record is durable, because a crash would bring their entries back. An
+        unfinished copy is cancelled immediately, because recovery would discard it too.
+        """
+        self._cancel_copy(group)
+        for segment in self.segments:
+            if segment.last_index_of.get(group, 0) > last_index:
+                if segment is self._current:
+                    segment.last_index_of[group] = last_index
+                else:
+                    self._batch.truncations.append(Truncation(segment, group, last_index))
+
+    def _release_replaced_entries(self, batch: WalBatch) -> None:
+        """Stop using the entries that a batch has relocated or truncated, now that the batch is durable."""
         for log, moves in batch.moved:
             log.move(moves)
             self.relocating.discard(log.group)
+        # Copies must come before truncations. For example, a segment has the entries 1 to 20, and the batch completes a
+        # copy of 1 to 10 and then truncates 11 to 20. `release_copied` frees a segment whose last entry was copied, so
+        # it would free this one after the truncation. But the state at the start of the next segment says that the log
+        # ends at 20. Starting there, recovery would take all entries up to 20 for discarded, and ignore the copies.
         for copying in batch.copied:
             copying.log.move(copying.moves)
             first_segment = segment_of(copying.moves[0].new_position)
             release_copied(self.segments, copying.log.group, copying.first, copying.next - 1, first_segment)
             self.relocating.discard(copying.log.group)
+        for segment, group, last_index in batch.truncations:
+            segment.last_index_of[group] = min(segment.last_index_of.get(group, last_index), last_index)
 
-    def _release_after(self, group: int, last: int) -> None:
-        """Stop keeping WAL segments for the group's entries after index `last`, because they have been replaced.
 
-        For older segments, this takes effect when the current batch is durable. A relocation copy in progress is
-        cancelled immediately, because recovery would discard it too.
-        """
-        self._drop_copying(group)
-        for segment in self.segments:
-            if segment.last.get(group, 0) > last:
-                if segment is self._current:
-                    segment.last[group] = last
-                else:
-                    self._batch.lowered.append((segment, group, last))
+def _length_of(entry: LogEntry) -> int:
+    """Return the size of an entry's record in bytes."""
+    return record_length(len(entry.header), len(entry.payload))
+
+
+def _are_last_entries(log: GroupLog, entries: list[LogEntry]) -> bool:
+    """Return whether the log ends with exactly these entries."""
+    if entries[-1].index != log.last_index or entries[0].index <= log.base_index:
+        return False
+    return all(entry.term == log.term_at(entry.index) for entry in entries)

@@ -1,43 +1,33 @@
-"""Segment files of the write-ahead log (WAL), and the pool of preallocated files.
+"""A segment of the write-ahead log (WAL): its state in memory while it is live, and how its file is marked as free.
 
-A file in the pool has been written in full, so syncing it later needs no metadata update. It has no valid first header,
-so it is never mistaken for a live segment. Recycling durably erases only that header, so a crash leaves either the
-whole old segment or a free file.
-
-One file may be kept in *reserve*. Freeing space in a full WAL requires writing to it, namely copies of the entries that
-keep old segments in use (*relocation*), and a full file system cannot provide a new file for that. After the reserve
-has been used, the next file that is created or recycled replaces it.
+The WAL is a sequence of numbered *segments*, which all Raft groups of a process share. Each is a preallocated file of
+records, and the file is reused once no group needs it. Every record begins with a header that has a checksum, and whose
+first four bytes are a constant, the *magic*. A file is *live* if it begins with a valid header, and otherwise *free*.
 """
 
 from __future__ import annotations
 
-import re
-import threading
 from typing import Final
 
-from curve_storage.consensus.config import MIN_SEGMENTS, LogConfig
-from curve_storage.consensus.wal.disk import Disk, DiskFile
+from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.record import HEADER_SIZE, MAGIC_BYTES
 
-_NAME: Final = re.compile(r"^segment-(\d{4,})\.log$")
 PAGE: Final = 4096
 ZERO_PAGE: Final = bytes(PAGE)
 _NO_MAGIC: Final = bytes(len(MAGIC_BYTES))
 
 
 def erase(file: DiskFile) -> None:
-    """Mark a segment file as free by zeroing the magic and inverting the rest of its first header.
+    """Mark a segment file as free by making its first header invalid. The caller must sync it. Raises DiskFailed.
 
-    Recovery must tell a free file from a live segment whose first header is damaged. If the header is one flipped bit
-    away from a valid one, it assumes damage. So whatever a crash leaves of an erased header must differ from the old
-    one in more than one bit. Simpler ways of erasing fail when a write is torn:
+    A disk can also make a header invalid, by flipping a bit. Recovery therefore treats a file as a live but damaged
+    segment if flipping one bit makes its first header valid. An erased file must never look like that, even if a crash
+    lets only some bytes of a write reach the disk. So the magic is zeroed and the rest is inverted:
 
-    - Zeroing the whole header: a torn write may change only one byte, which may have had only one bit set. Inverting a
-      byte changes all eight.
-    - Zeroing only the magic: the next segment in this file starts with the same magic. If that write is torn right
-      after the magic, the old header is complete again.
-
-    The caller must sync the file. Raises DiskFailed.
+    - If the crash comes during this write, even one changed byte differs in several bits: each byte of the magic has at
+      least three bits set, and inverting a byte changes all eight.
+    - If it comes when the file is reused, perhaps only the magic of the new header is written. Had the rest of the old
+      header been left as it was, that header would now be valid again.
     """
     rest = file.read(len(MAGIC_BYTES), HEADER_SIZE - len(MAGIC_BYTES))
     file.write(0, [_NO_MAGIC + bytes(byte ^ 0xFF for byte in rest)])
@@ -50,164 +40,27 @@ class WalSegment:
         sequence: The number of the segment, which is one more than that of the previous segment.
         salt: A random number in all of its records, which tells them from older records in the same file.
         tail: The offset at which the next record is written.
-        last: For each Raft group, the highest index of its entries in this segment, not counting those that have been
-            truncated or relocated. The segment can be reclaimed once no group needs its entries up to that index.
+        last_index_of: For each Raft group, the highest index of its entries in this segment, not counting those that
+            have been truncated, or *relocated* (copied to the end of the WAL). The segment can be reclaimed once no
+            group needs its entries up to that index.
     """
 
-    __slots__ = ("file", "last", "salt", "sequence", "tail")
+    __slots__ = ("file", "last_index_of", "salt", "sequence", "tail")
 
     def __init__(self, sequence: int, salt: int, file: DiskFile) -> None:
         self.sequence = sequence
         self.salt = salt
         self.file = file
         self.tail = 0
-        self.last: dict[int, int] = {}
+        self.last_index_of: dict[int, int] = {}
 
 
 def release_copied(segments: list[WalSegment], group: int, first: int, last: int, sequence: int) -> None:
-    """Record that a group no longer needs older WAL segments for its entries `first` to `last`, which were relocated.
+    """Record that a group's entries `first` to `last` have been relocated to the segments from number `sequence` on.
 
-    The copies begin in the segment numbered `sequence`. An older segment whose last entry of the group is among the
-    copies is then needed only for the entries before `first`. One that also has entries after `last` stays in use.
+    For example, entries 11 to 30 are relocated. An older segment with the entries 1 to 20 is then needed only up to
+    entry 10. One with the entries 21 to 40 is still needed up to entry 40, so it does not change.
     """
     for segment in segments:
-        if segment.sequence < sequence and first <= segment.last.get(group, 0) <= last:
-            segment.last[group] = first - 1
-
-
-class SegmentPool:
-    """Creates, recycles and hands out the numbered segment files.
-
-    `prepare` and `recycle` perform I/O and may run in another thread. Once the WAL is open, no other method blocks.
-    """
-
-    def __init__(self, disk: Disk, config: LogConfig) -> None:
-        self._disk = disk
-        self._config = config
-        self._lock = threading.Lock()
-        self._free: list[DiskFile] = []
-        # The numbers in the names of all existing files. They are unrelated to the segments' sequence numbers.
-        self._numbers: set[int] = set()
-        self.max_files = config.max_size // config.segment_size
-        self._creation_failed = False
-        self._keeps_reserve = False
-        self._reserve: DiskFile | None = None
-
-    def keep_reserve(self) -> None:
-        """Set one preallocated segment file aside as an emergency reserve for when the WAL is full.
-
-        Only `prepare(beyond_limit=True)` uses it. The reserve counts towards `max_size`, unless that allows only the
-        minimum of three segments. Other versions see it as an ordinary free file.
-        """
-        self._keeps_reserve = True
-        self.max_files = max(MIN_SEGMENTS, self.max_files - 1)
-        self._reserve = self.take()
-
-    @property
-    def _lacks_reserve(self) -> bool:
-        return self._keeps_reserve and self._reserve is None
-
-    def existing(self) -> list[DiskFile]:
-        """Open and return all segment files. The caller reports the free ones with `add_free`."""
-        files = []
-        for name in self._disk.names():
-            match = _NAME.match(name)
-            if match is not None:
-                self._numbers.add(int(match.group(1)))
-                files.append(self._disk.open(name))
-        return files
-
-    def add_free(self, file: DiskFile) -> None:
-        with self._lock:
-            self._free.append(file)
-
-    def take(self) -> DiskFile | None:
-        with self._lock:
-            return self._free.pop() if self._free else None
-
-    @property
-    def free(self) -> int:
-        return len(self._free)
-
-    @property
-    def files(self) -> int:
-        """The number of WAL segment files, in use or free, not counting the emergency reserve."""
-        return len(self._numbers) - (self._reserve is not None)
-
-    @property
-    def creation_failed(self) -> bool:
-        """Whether the last attempt to create a file failed, usually because the disk is full."""
-        return self._creation_failed
-
-    @property
-    def limit(self) -> int:
-        """The maximum number of files: `max_files`, or the current number while no further file can be created."""
-        return self.files if self._creation_failed else self.max_files
-
-    @property
-    def _may_grow(self) -> bool:
-        # One more file is allowed while the reserve has to be replaced. The boolean counts as 0 or 1.
-        return self.files < self.max_files + self._lacks_reserve
-
-    def needs_more_files(self) -> bool:
-        return (len(self._free) < self._config.ready_segments or self._lacks_reserve) and self._may_grow
-
-    def prepare(self, beyond_limit: bool = False) -> bool:
-        """Preallocate one more WAL segment file, or return False if the WAL is at its size limit. Raises DiskFailed.
-
-        With `beyond_limit`, the limit is ignored, and the emergency reserve is used if there is one.
-        """
-        with self._lock:
-            if beyond_limit and self._reserve is not None:
-                self._free.append(self._reserve)
-                self._reserve = None
-                return True
-            if not self._may_grow and not beyond_limit:
-                return False
-            number = next(n for n in range(1, len(self._numbers) + 2) if n not in self._numbers)
-            self._numbers.add(number)
-        try:
-            file = self._disk.create(f"segment-{number:04d}.log", self._config.segment_size)
-        except BaseException:
-            with self._lock:
-                self._numbers.discard(number)
-                self._creation_failed = True
-            raise
-        self._creation_failed = False
-        if beyond_limit:
-            # The caller needs this file at once, so it must not become the reserve.
-            self.add_free(file)
-        else:
-            self._put(file)
-        return True
-
-    def _put(self, file: DiskFile) -> None:
-        """Make a file the reserve if that is missing, and otherwise a free file."""
-        with self._lock:
-            if self._lacks_reserve:
-                self._reserve = file
-            else:
-                self._free.append(file)
-
-    def recycle(self, file: DiskFile) -> None:
-        """Erase a WAL segment file for reuse, or delete it if there are too many files. Raises DiskFailed."""
-        match = _NAME.match(file.name)
-        with self._lock:
-            surplus = match is not None and self.files > self.max_files + self._lacks_reserve
-            if match is not None and surplus:
-                self._numbers.discard(int(match.group(1)))
-        if surplus:
-            file.close()
-            self._disk.remove(file.name)
-            return
-        erase(file)
-        file.sync()
-        self._put(file)
-
-    def close(self) -> None:
-        with self._lock:
-            for file in self._free:
-                file.close()
-            self._free.clear()
-            if self._reserve is not None:
-                self._reserve.close()
+        if segment.sequence < sequence and first <= segment.last_index_of.get(group, 0) <= last:
+            segment.last_index_of[group] = first - 1

@@ -41,7 +41,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHand
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.api import Buffer
 from curve_storage.consensus.entry import LogEntry
-from curve_storage.consensus.payloads import reference_of
+from curve_storage.consensus.payloads import LoadedPayload, reference_of
 from curve_storage.errors import CurveError
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
@@ -242,7 +242,7 @@ class ExternalPayloads:
 
     # ---- Sending
 
-    async def load(self, entry: LogEntry) -> tuple[bytes, Buffer, int]:
+    async def load(self, entry: LogEntry) -> LoadedPayload:
         """Read an entry's payload back from its chunk file, to send it to a follower.
 
         Returns:
@@ -259,14 +259,14 @@ class ExternalPayloads:
         if wrong and await replica.try_repair(entry.index, meta.chunk, wrong):
             data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
         if not wrong:
-            return entry.header, data, 0
+            return LoadedPayload(entry.header, data, missing_parts=0)
         missing = sum(1 << block for block in wrong)
         view = memoryview(data)
         # The masks count blocks from the start of the chunk, but `data` starts at the first block of the write.
         intact_blocks = mask_of(meta.offset, meta.length) ^ missing
         intact = extents(intact_blocks >> (meta.offset // BLOCK_SIZE))
         payload = b"".join([view[at : at + size] for at, size in intact])
-        return commands.incomplete_write(meta, missing), payload, missing
+        return LoadedPayload(commands.incomplete_write(meta, missing), payload, missing)
 
 
 def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[int]]:
