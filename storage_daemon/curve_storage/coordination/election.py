@@ -60,6 +60,38 @@ class Candidate(msgspec.Struct, frozen=True):
     level: int = 0
 
 
+class _RenewalPacing:
+    """Adapts the timeout of a lease's renewals, and the pause between them, to how etcd responds.
+
+    For a lease of 10 s, a renewal is sent every 3.3 s, with a timeout of 2 s. After a failure, the next one follows in
+    0.1 s, with a timeout of 4 s and then 5 s. A short timeout moves away from a dead etcd member quickly, but would
+    never succeed if all members are slow.
+    """
+
+    def __init__(self, ttl: float) -> None:
+        self._ttl = ttl
+        self._min_timeout = ttl / 5
+        self._max_timeout = ttl / 2
+        self._interval = ttl / 3
+        self.timeout = self._min_timeout
+        self.successes = 0
+
+    def record_failure(self) -> None:
+        self._interval = min(0.1, self._ttl / 10)
+        self.timeout = min(self._max_timeout, 2 * self.timeout)
+
+    def record_success(self, seconds: float) -> None:
+        """Return to the usual interval, and allow the next renewal three times the `seconds` that this one took."""
+        self._interval = self._ttl / 3
+        self.timeout = min(self._max_timeout, max(self._min_timeout, 3 * seconds))
+        self.successes += 1
+
+    def pause(self, now: float, deadline: float) -> float:
+        """Return the usual pause, or a shorter one if a whole attempt would not fit before the lease's `deadline`."""
+        longest = max(deadline - self.timeout - now, self._min_timeout / 10)
+        return min(seconds_to_next_tick(self._interval, now), longest)
+
+
 class EtcdElection:
     """One process's participation in a leader election that is based on etcd leases.
 
@@ -238,57 +270,38 @@ class EtcdElection:
 
     async def _renew(self, lease: EtcdLease) -> None:
         """Renew the lease three times per duration, and check after every second renewal that our key exists."""
-        clock = self._clock
-        min_timeout = lease.ttl / 5
-        max_timeout = lease.ttl / 2
-        interval = lease.ttl / 3
-        # `attempt` is the timeout of one renewal, and `interval` the pause before it. Both adapt to how etcd responds.
-        attempt = min_timeout
-        renewed = 0
-
-        def choose_pause() -> float:
-            """Return the usual pause, or a shorter one if a whole attempt would not fit before the deadline."""
-            now = clock.monotonic()
-            return min(seconds_to_next_tick(interval, now), max(self._deadline - attempt - now, min_timeout / 10))
-
-        async def renew_once() -> None:
-            nonlocal interval, attempt, renewed
-            sent = clock.monotonic()
-            if self._should_give_up(lease):
-                self.abandon("the lease could not be renewed in time")
-                raise StopRepeating
-            try:
-                ttl = await self._client.renew(lease.id, deadline=attempt, attempt=attempt)
-            except CurveError as error:
-                log.info("failed to renew the etcd election lease; will retry", name=self._name, error=str(error))
-                # Start with a short timeout, to move away from a dead etcd member quickly. Then increase it, because
-                # short timeouts never succeed if all members are slow.
-                interval = min(0.1, lease.ttl / 10)
-                attempt = min(max_timeout, 2 * attempt)
-                return
-            if ttl <= 0:
-                self.abandon("the lease has expired")
-                raise StopRepeating
-            interval = lease.ttl / 3
-            # Allow the next renewal three times as long as this one took.
-            attempt = min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
-            renewed += 1
-            resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
-            # A renewal proves only that the lease exists. The key may have been deleted separately.
-            is_check_due = resumed or renewed % 2 == 0
-            if is_check_due and (self._checking is None or self._checking.done()):
-                self._checking = asyncio.get_running_loop().create_task(self._check(lease))
-
+        pacing = _RenewalPacing(lease.ttl)
         # The lease would expire during a backoff, so an unexpected error ends this task and with it the leadership.
         await repeat(
             "election lease",
-            renew_once,
-            interval=choose_pause,
+            lambda: self._renew_once(lease, pacing),
+            interval=lambda: pacing.pause(self._clock.monotonic(), self._deadline),
             pause_first=True,
             fatal=EVERY_ERROR,
             restart_helps=True,
             log=log,
         )
+
+    async def _renew_once(self, lease: EtcdLease, pacing: _RenewalPacing) -> None:
+        sent = self._clock.monotonic()
+        if self._should_give_up(lease):
+            self.abandon("the lease could not be renewed in time")
+            raise StopRepeating
+        try:
+            ttl = await self._client.renew(lease.id, deadline=pacing.timeout, attempt=pacing.timeout)
+        except CurveError as error:
+            log.info("failed to renew the etcd election lease; will retry", name=self._name, error=str(error))
+            pacing.record_failure()
+            return
+        if ttl <= 0:
+            self.abandon("the lease has expired")
+            raise StopRepeating
+        pacing.record_success(self._clock.monotonic() - sent)
+        resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
+        # A renewal proves only that the lease exists. The key may have been deleted separately.
+        is_check_due = resumed or pacing.successes % 2 == 0
+        if is_check_due and (self._checking is None or self._checking.done()):
+            self._checking = asyncio.get_running_loop().create_task(self._check(lease))
 
     def _on_renewal_task_done(self, task: asyncio.Task[None]) -> None:
         """Give up leadership if the task that renews the etcd lease has crashed, so that callers do not hang."""

@@ -75,8 +75,8 @@ class MdsClient:
     def __init__(self, addresses: Sequence[str], *, tls: TlsFiles | None = None, deadline: float = 30.0) -> None:
         if not addresses:
             raise InvalidArgument("no MDS address given", todo="Name at least one MDS in `mds`")
-        self._group = _FailoverChannel(list(dict.fromkeys(addresses)), tls, deadline)
-        channel = cast(aio.Channel, self._group)
+        self._instances = _FailoverChannel(list(dict.fromkeys(addresses)), tls, deadline)
+        channel = cast(aio.Channel, self._instances)
         self.namespace = mds_pb2_grpc.NamespaceStub(channel)
         self.topology = mds_pb2_grpc.TopologyStub(channel)
         self.heartbeat = mds_pb2_grpc.HeartbeatStub(channel)
@@ -90,12 +90,12 @@ class MdsClient:
 
     @property
     def addresses(self) -> list[str]:
-        return list(self._group.addresses)
+        return list(self._instances.addresses)
 
     @property
     def address(self) -> str:
         """The address that the next call tries first, which is the leader as far as is known."""
-        return self._group.current
+        return self._instances.current
 
     async def call_instance(
         self, address: str, method: str, request: bytes, timeout: float, on_behalf: str = ""
@@ -106,11 +106,11 @@ class MdsClient:
         CurveError, or Unavailable.
         """
         metadata = ((CALLER_KEY, on_behalf), *audit.relay_metadata()) if on_behalf else ()
-        call = _Method(self._group, method, bytes, bytes, metadata)
+        call = _Method(self._instances, method, bytes, bytes, metadata)
         return bytes(await call._attempt(address, request, timeout, _request_id()))
 
     async def close(self) -> None:
-        await self._group.close()
+        await self._instances.close()
 
 
 class _FailoverChannel:
@@ -219,19 +219,57 @@ class _FailoverChannel:
 _background = TaskSet()
 
 
+class _Failures:
+    """The errors of one call's attempts, from which the error of the whole call is chosen.
+
+    Attributes:
+        by_address: The latest error of each instance.
+        refusal: The latest refusal by the leader itself.
+    """
+
+    def __init__(self, limit: float) -> None:
+        self._limit = limit
+        self.by_address: dict[str, CurveError] = {}
+        self.refusal: CurveError | None = None
+
+    def summary(self) -> CurveError:
+        """Return the most informative error: a refusal, or else that no instance leads, or else that none answered."""
+        if self.refusal is not None:
+            return self.refusal
+        reasons = "; ".join(f"{address}: {error.what}" for address, error in self.by_address.items())
+        if any(isinstance(error, NotLeader) for error in self.by_address.values()):
+            return NotLeader(
+                f"no MDS is the leader ({reasons})",
+                todo="Wait for the election to finish. If it does not, check etcd and the MDS logs",
+            )
+        return Unavailable(
+            f"no MDS answered within {self._limit:g} s ({reasons})",
+            todo="Check that the MDS processes are running and that their addresses are correct",
+        )
+
+
+def _is_connection_error(error: CurveError, address: str) -> bool:
+    return isinstance(error, Unavailable) and error.where == f"MDS {address}"
+
+
+def _is_relayed_refusal(error: CurveError) -> bool:
+    """Return whether a relayed call was refused by the leader, as opposed to failing on one of its two connections."""
+    return isinstance(error, Unavailable) and not error.where.startswith("MDS ")
+
+
 class _Method:
     """One gRPC method. Calling it retries across the MDS instances until the deadline."""
 
     def __init__(
         self,
-        group: _FailoverChannel,
+        instances: _FailoverChannel,
         method: str,
         serializer: Callable[[Any], bytes] | None,
         deserializer: Callable[[bytes], Any] | None,
         metadata: tuple[tuple[str, str], ...] = (),
     ) -> None:
         self._metadata = metadata
-        self._group = group
+        self._instances = instances
         self._method = method
         self._serializer = serializer
         self._deserializer = deserializer
@@ -241,7 +279,7 @@ class _Method:
         note_progress()
         try:
             return await self._call_leader(
-                request, self._group.deadline if timeout is None else timeout, wait_for_ready
+                request, self._instances.deadline if timeout is None else timeout, wait_for_ready
             )
         except CurveError as error:
             # The errors of the attempts form reference cycles with the frames in their tracebacks. An outage would
@@ -255,77 +293,74 @@ class _Method:
         It gives up after `limit` seconds. Without `wait_for_ready`, it also does so when the leader has refused the
         request or every instance has failed once.
         """
-        group = self._group
+        instances = self._instances
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit
         request_id = _request_id()
-        errors: dict[str, CurveError] = {}
-        # A rejection by the leader itself is more informative than any connection error, so it is reported instead.
-        refusal: CurveError | None = None
+        failures = _Failures(limit)
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         # The addresses of this round. A hint to one of them is not followed, because two instances can name each other
         # during an election, and the call would then circle without a pause.
         tried: set[str] = set()
-        address = group.current
+        address = instances.current
         while True:
             remaining = deadline - loop.time()
-            if remaining < _MIN_ATTEMPT_SECONDS and errors:
-                raise refusal or self._deadline_error(errors, limit)
+            if remaining < _MIN_ATTEMPT_SECONDS and failures.by_address:
+                raise failures.summary()
             tried.add(address)
             try:
                 reply = await self._attempt(address, request, max(remaining, _MIN_ATTEMPT_SECONDS), request_id)
             except NotLeader as error:
-                errors[address] = error
+                failures.by_address[address] = error
                 hint = error.leader
                 # If this client cannot reach the leader, let the instance that has answered pass the request on.
-                if hint in group.unreached and hint != address:
+                if hint in instances.unreached and hint != address:
                     try:
                         return await self._relayed(address, hint, request, deadline - loop.time(), request_id)
                     except (NotLeader, Unavailable, DeadlineExceeded) as failed:
-                        if isinstance(failed, Unavailable) and not failed.where.startswith("MDS "):
-                            refusal = failed
-                # This also applies if relaying has failed: the link to the leader may work again.
-                if hint and hint not in tried and (wait_for_ready or refusal is None):
-                    group.current = address = hint
+                        if _is_relayed_refusal(failed):
+                            failures.refusal = failed
+                # Follow the hint even if relaying has failed, because the link to the leader may work again.
+                may_continue = wait_for_ready or failures.refusal is None
+                if hint and hint not in tried and may_continue:
+                    instances.current = address = hint
                     continue
             except Unavailable as error:
-                errors[address] = error
-                # A connection error names the instance. Any other error was raised by the leader itself.
-                if error.where != f"MDS {address}":
-                    refusal = error
+                failures.by_address[address] = error
+                if not _is_connection_error(error, address):
+                    failures.refusal = error
             except DeadlineExceeded as error:
                 # This instance may be paused, so start the next call at another one.
-                group.current = group.next_address(address)
+                instances.current = instances.next_address(address)
                 # The attempt had only the time that earlier ones left, so their errors explain the failure better.
-                if errors and loop.time() >= deadline - _MIN_ATTEMPT_SECONDS:
-                    errors[address] = error
-                    raise refusal or self._deadline_error(errors, limit) from error
+                if failures.by_address and loop.time() >= deadline - _MIN_ATTEMPT_SECONDS:
+                    failures.by_address[address] = error
+                    raise failures.summary() from error
                 raise
             else:
-                group.current = address
+                instances.current = address
                 return reply
-            if refusal is not None and not wait_for_ready:
-                raise refusal
-            following = group.next_address(address)
-            group.current = address = following
-            # Every instance has failed at least once, so wait before the next attempt.
-            if all(known in errors for known in group.addresses):
+            if failures.refusal is not None and not wait_for_ready:
+                raise failures.refusal
+            instances.current = address = instances.next_address(address)
+            has_every_instance_failed = all(each in failures.by_address for each in instances.addresses)
+            if has_every_instance_failed:
                 tried.clear()
                 time_left = deadline - loop.time()
                 if time_left <= _MIN_ATTEMPT_SECONDS or not wait_for_ready:
-                    raise refusal or self._deadline_error(errors, limit)
+                    raise failures.summary()
                 await asyncio.sleep(min(time_left, backoff.next()))
 
     async def _relayed(self, address: str, leader: str, request: Any, timeout: float, request_id: str) -> Any:
         """Send the request to the leader through the MDS at `address`."""
-        group = self._group
+        instances = self._instances
         assert self._serializer is not None
         assert self._deserializer is not None
         body = mds_pb2.RelayRequest(method=self._method, request=self._serializer(request)).SerializeToString()
-        relay = _Method(group, _RELAY, bytes, mds_pb2.RelayReply.FromString)
+        relay = _Method(instances, _RELAY, bytes, mds_pb2.RelayReply.FromString)
         reply = await relay._attempt(address, body, max(timeout, _MIN_ATTEMPT_SECONDS), request_id)
-        group.current = address
-        group.start_probing(leader)
+        instances.current = address
+        instances.start_probing(leader)
         return self._deserializer(reply.reply)
 
     async def _attempt(self, address: str, request: Any, timeout: float, request_id: str) -> Any:
@@ -333,19 +368,16 @@ class _Method:
         try:
             reply = await self._call(address, request, timeout, request_id)
         except CurveError as error:
-            unreachable = isinstance(error, DeadlineExceeded) or (
-                isinstance(error, Unavailable) and error.where == f"MDS {address}"
-            )
-            if unreachable:
-                self._group.unreached.add(address)
+            if isinstance(error, DeadlineExceeded) or _is_connection_error(error, address):
+                self._instances.unreached.add(address)
             else:
-                self._group.unreached.discard(address)
+                self._instances.unreached.discard(address)
             raise
-        self._group.unreached.discard(address)
+        self._instances.unreached.discard(address)
         return reply
 
     async def _call(self, address: str, request: Any, timeout: float, request_id: str) -> Any:
-        call = self._group.channel(address).unary_unary(
+        call = self._instances.channel(address).unary_unary(
             self._method, request_serializer=self._serializer, response_deserializer=self._deserializer
         )
         metadata = (
@@ -361,18 +393,6 @@ class _Method:
         # The channel was closed during the call.
         except aio.UsageError as error:
             raise Unavailable(str(error), where=f"MDS {address}") from None
-
-    def _deadline_error(self, errors: dict[str, CurveError], limit: float) -> CurveError:
-        reasons = "; ".join(f"{address}: {error.what}" for address, error in errors.items())
-        if any(isinstance(error, NotLeader) for error in errors.values()):
-            return NotLeader(
-                f"no MDS is the leader ({reasons})",
-                todo="Wait for the election to finish. If it does not, check etcd and the MDS logs",
-            )
-        return Unavailable(
-            f"no MDS answered within {limit:g} s ({reasons})",
-            todo="Check that the MDS processes are running and that their addresses are correct",
-        )
 
 
 def _request_id() -> str:

@@ -30,6 +30,8 @@ AUDIT_SOURCE = "audit"
 CLAIMED_USER_VARIABLE = "CURVE_CLAIMED_USER"
 """The environment variable that names the person for whom a command acts. It is only logged, and never verified."""
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_LIBRARY_LEVELS = {"debug": logging.INFO, "info": logging.WARNING, "warning": logging.WARNING, "error": logging.ERROR}
+"""The level for the loggers of libraries, which are more verbose than Curve's own."""
 _SECRET_WORDS = ("token", "secret", "password", "passphrase", "private_key", "keyring")
 
 
@@ -147,8 +149,7 @@ def configure(level: str = "info", component: str = "", node: str = "", stream: 
     for old in list(root.handlers):
         root.removeHandler(old)
     root.addHandler(handler)
-    # The root level applies to libraries: debug gives INFO, info gives WARNING, and higher levels stay as they are.
-    root.setLevel(max(number, logging.WARNING) if number > logging.DEBUG else logging.INFO)
+    root.setLevel(_LIBRARY_LEVELS[level.lower()])
 
 
 @contextmanager

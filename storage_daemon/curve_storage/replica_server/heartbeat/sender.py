@@ -1,27 +1,18 @@
-"""Send heartbeats with the state of the disk and its copysets to the MDS, and execute the orders in its replies.
+"""Send heartbeats with the state of the disk and its copysets to the MDS, and pass on the orders in its replies.
 
-A heartbeat normally reports only the copysets that have changed. A full report is sent with every n-th heartbeat, after
-a failed one, after a replica was removed, and when the MDS requests it.
+A heartbeat normally reports only the copysets (Raft *groups*) that have changed. A change is detected cheaply by the
+replica's *signature*, a tuple of its reported values. A full report is sent with every n-th heartbeat, after a failed
+one, after a replica was removed, and when the MDS requests it.
 
-Orders are level-triggered. One that does not apply, for example because of a different epoch or a change in progress,
-is dropped; the MDS repeats it if it is still needed.
+Two values in a heartbeat reveal that one side has been reverted to an older copy of itself:
 
-The *signature* of a replica is a tuple of its reported values, with which a change is detected cheaply. The *mark* is
-the newest version of the MDS's metadata that this disk has seen. It is stored and sent back, so that an MDS can detect
-that it runs on older metadata. Conversely, `kept_ms` is a counter on the disk that advances with time and never goes
-back. The MDS remembers it from heartbeats, so a disk that later registers with a much lower value must have been
-reverted to an older copy of itself (see `disk.metadata_version`).
+- The *mark* is the newest version of the MDS's metadata that this disk has seen. An MDS that has an older one knows
+  that its metadata was reverted.
+- `kept_ms` is a counter on the disk that advances with time. The MDS remembers it, so a disk that later registers with
+  a much lower value was reverted.
 
-A copyset is a Raft *group*. `Copysets` lists the replicas on the disk:
-
-- `by_group` has those in service.
-- `damaged` has those that are permanently out of service. They are reported as corrupt.
-- `newer` has those whose files a newer release has written. They serve no requests, and their files stay as they are
-  unless the MDS orders their removal. The Raft host runs them with a placeholder state machine, so they are among its
-  statuses and are reported as halted. One that the write-ahead log does not know is neither run nor reported.
-
-The *epoch* of a copyset is the version of its membership, and an order names the epoch for which the MDS has planned
-it.
+`Copysets` lists the replicas on the disk. Those in `by_group` are in service. Those in `newer` need a newer release;
+the Raft host runs them without applying entries. Those in `damaged` are not run, and are reported as corrupt.
 """
 
 from __future__ import annotations
@@ -36,7 +27,7 @@ from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
-from curve_storage.errors import CurveError, DiskFailed, NewerVersion, NotFound
+from curve_storage.errors import CurveError, DiskFailed, NotFound
 from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.model.feature_level import LEVEL, FeatureLevel
 from curve_storage.proto import mds_pb2
@@ -46,12 +37,13 @@ from curve_storage.replica_server.disk.identity import DiskIdentity
 from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
 from curve_storage.replica_server.heartbeat import reports
 from curve_storage.replica_server.heartbeat.lagging_voters import LaggingVoters
-from curve_storage.replica_server.store import ReplicaStore
+from curve_storage.replica_server.heartbeat.orders import OrderExecutor
+from curve_storage.replica_server.store import DiskUsage, ReplicaStore
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
-from curve_storage.wire.messages import group_id
 
-_Order = mds_pb2.CopysetOrder
+_Signatures = dict[int, tuple[object, ...]]
+"""The signature of each replica, by group."""
 HUNG_WRITE_SECONDS = 600.0
 """Seconds after which a hung write marks the disk as failed. The MDS waits as long for missing heartbeats."""
 LOCAL_HUNG_WRITE_SECONDS = 30.0
@@ -114,8 +106,9 @@ class HeartbeatSender:
         self._last: mds_pb2.HeartbeatRequest | None = None
         """The last heartbeat that the MDS has accepted, without its timestamp."""
         # The signature of the last report that the MDS has acknowledged for each group.
-        self._sent: dict[int, tuple[object, ...]] = {}
+        self._sent: _Signatures = {}
         self._tasks = TaskSet()
+        self._orders = OrderExecutor(host, copysets, store, self._tasks)
         self.last_success: float | None = None
         self.problem = ""
         self.retired = False
@@ -176,15 +169,19 @@ class HeartbeatSender:
             log.info("heartbeats to the MDS have resumed")
             self.problem = ""
         self.last_success = self._clock.monotonic()
+        # The timestamp must not count as a change when the next request is compared with this one.
+        request.ClearField("now_ms")
+        self._last = request
+        self._sent = signatures
+        self._handle_reply(reply)
+        return True
+
+    def _handle_reply(self, reply: mds_pb2.HeartbeatReply) -> None:
         if reply.now_ms:
             self._clock.update(reply.now_ms / 1000)
         self._level.update(reply.cluster_level)
         self._want_full = reply.want_full
         self._max_quiet_seconds = reply.quiet_ms / 1000
-        # The timestamp must not count as a change when the next request is compared with this one.
-        request.ClearField("now_ms")
-        self._last = request
-        self._sent = signatures
         if reply.retired and not self.retired:
             log.warning("the MDS has retired this chunkserver")
         self.retired = reply.retired
@@ -193,18 +190,7 @@ class HeartbeatSender:
         if self._mark.needs_update(reply.mark, reply.now_ms):
             self._tasks.spawn(self._store_mark(reply.mark, reply.now_ms))
         for order in reply.orders:
-            try:
-                self._execute_order(order)
-            except DiskFailed as error:
-                self._store.failed(error)
-            except CurveError as error:
-                log.warning(
-                    "failed to execute an order from the MDS",
-                    order=order.kind,
-                    group=(order.pool_id, order.copyset_id),
-                    error=str(error),
-                )
-        return True
+            self._orders.execute(order)
 
     async def _store_mark(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
         try:
@@ -217,7 +203,7 @@ class HeartbeatSender:
         next_one = self._clock.monotonic() + self._interval
         return self.last_success is not None and next_one - self.last_success <= self._max_quiet_seconds
 
-    def _request(self) -> tuple[mds_pb2.HeartbeatRequest, dict[int, tuple[object, ...]]]:
+    def _request(self) -> tuple[mds_pb2.HeartbeatRequest, _Signatures]:
         """Build the next heartbeat, and return it with the signature of each replica's report.
 
         A full heartbeat reports all replicas. Any other reports only those whose signature differs from the one that
@@ -230,29 +216,11 @@ class HeartbeatSender:
         # Only a full heartbeat can tell the MDS that a replica is gone.
         full = self._want_full or bool(gone) or self._beats % self._full_every == 0
         self._beats += 1
-        known = {} if full else self._sent
         statuses = self._host.statuses() if full else changed
-        signatures = dict(known)
         self._lagging_voters.remove(gone)
-        changed_reports = []
         now = self._clock.monotonic()
-        for status in statuses:
-            unreached = self.unreached(status)
-            behind = self._lagging_voters.update(status, now)
-            size = self.replica_size(status.group) if status.role is Role.LEADER else None
-            signatures[status.group] = reports.signature(status, unreached, behind, size)
-            if known.get(status.group) != signatures[status.group]:
-                # A replica is halted if it has stopped applying entries because the next one needs a newer version.
-                halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0
-                changed_reports.append(reports.report(status, unreached, halted_ms, behind, size))
-        # The statuses have covered `by_group` and `newer`. The Raft host does not run the replicas in `damaged`.
-        signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
-        changed_reports += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
-        usage = self._store.usage()
-        limit = LOCAL_HUNG_WRITE_SECONDS if self._is_local else HUNG_WRITE_SECONDS
-        if self.disk_watchdog.longest_wait_seconds(now) >= limit:
-            hangs = f"a write has not returned for more than {limit:g} s"
-            usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
+        changed_reports, signatures = self._report_changes(statuses, {} if full else self._sent, now)
+        usage = self._disk_usage(now)
         request = mds_pb2.HeartbeatRequest(
             chunkserver_id=self._identity.chunkserver_id,
             secret=self._identity.secret,
@@ -277,73 +245,39 @@ class HeartbeatSender:
         )
         return request, signatures
 
+    def _report_changes(
+        self, statuses: list[GroupStatus], known: _Signatures, now: float
+    ) -> tuple[list[mds_pb2.CopysetReport], _Signatures]:
+        """Return a report for each replica whose signature is not the `known` one, and all current signatures."""
+        signatures = dict(known)
+        changes = []
+        for status in statuses:
+            unreached = self.unreached(status)
+            behind = self._lagging_voters.update(status, now)
+            size = self.replica_size(status.group) if status.role is Role.LEADER else None
+            signatures[status.group] = reports.signature(status, unreached, behind, size)
+            if known.get(status.group) != signatures[status.group]:
+                # A replica is halted if it has stopped applying entries because the next one needs a newer version.
+                halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0
+                changes.append(reports.report(status, unreached, halted_ms, behind, size))
+        for group in self._copysets.damaged:
+            signatures[group] = reports.DAMAGED
+            if known.get(group) != reports.DAMAGED:
+                changes.append(reports.damaged(group))
+        return changes, signatures
+
+    def _disk_usage(self, now: float) -> DiskUsage:
+        """Return the state and the usage of the disk. It counts as failed while a write hangs."""
+        usage = self._store.usage()
+        limit = LOCAL_HUNG_WRITE_SECONDS if self._is_local else HUNG_WRITE_SECONDS
+        if self.disk_watchdog.longest_wait_seconds(now) < limit:
+            return usage
+        return replace(
+            usage, state=mds_pb2.DISK_STATE_ERROR, message=f"a write has not returned for more than {limit:g} s"
+        )
+
     def _to_wall_ms(self, monotonic: float) -> int:
         return int(1000 * (self._clock.wall() - self._clock.monotonic() + monotonic))
-
-    def _execute_order(self, order: mds_pb2.CopysetOrder) -> None:
-        group = group_id(order.pool_id, order.copyset_id)
-        if order.kind not in _Order.Kind.values():
-            raise NewerVersion(
-                f"the MDS sent an order of kind {order.kind}, which is not known to this version",
-                todo="Upgrade this server",
-            )
-        if order.kind == _Order.CREATE:
-            self._copysets.create(group, reports.initial_membership(order), self._host)
-            return
-        if order.kind == _Order.DELETE_COPYSET:
-            # The whole copyset is deleted, so a replica in service goes even if it is a voter or the leader.
-            if group in self._copysets.by_group:
-                self._tasks.spawn(self._removal(group))
-            else:
-                self._remove(group, order.epoch)
-            return
-        if order.kind == _Order.REMOVE_REPLICA:
-            self._remove(group, order.epoch)
-            return
-        if group not in self._copysets.by_group:
-            return
-        status = self._host.status(group)
-        # The remaining orders are for the leader. They are obsolete if the membership has changed or is changing.
-        if status.role is not Role.LEADER or order.epoch != status.membership.epoch or status.change == "running":
-            return
-        if order.kind == _Order.TRANSFER_LEADER:
-            self._host.transfer_leader(group, order.target)
-            return
-        voters = reports.voters_after(order, status.membership)
-        if voters is not None:
-            log.info("starting a membership change ordered by the MDS", group=group, voters=voters)
-            self._host.change_members(group, voters)
-
-    def _remove(self, group: int, epoch: int) -> None:
-        """Execute the MDS's order to delete a replica that is no longer a member of its group.
-
-        `epoch` is the one that this replica had reported when the MDS decided that. The order is ignored if the replica
-        has learned of a newer membership since, or is still a voter and the leader.
-        """
-        if group in self._copysets.by_group:
-            status = self._host.status(group)
-            # A newer membership may have added the replica to the group again. The epoch is 0 if the report had none,
-            # like that of a damaged replica, and there is then nothing to compare.
-            newer = epoch and epoch < status.membership.epoch
-            if newer or (status.role is Role.LEADER and self._host.member_id in status.membership.voters):
-                log.warning(
-                    "ignoring an order to remove a replica that is still a member of its group",
-                    group=group,
-                    epoch=status.membership.epoch,
-                )
-                return
-        elif group not in self._copysets.damaged and group not in self._copysets.newer:
-            return
-        self._tasks.spawn(self._removal(group))
-
-    async def _removal(self, group: int) -> None:
-        """Stop a replica and move it to the trash, without any further check."""
-        try:
-            await self._copysets.remove(group, self._host)
-        except DiskFailed as error:
-            self._store.failed(error)
-        except CurveError as error:
-            log.warning("failed to remove a replica", group=group, error=str(error))
 
     async def run_housekeeping(self, interval: float = 1.0) -> None:
         """Check the disk's free space and empty its trash every `interval` seconds, until cancelled."""
