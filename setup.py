@@ -34,11 +34,11 @@ HOT = {
     "consensus": "api config entry",
     "consensus.host": "codec context disk_watchdog flush_scheduler metrics peers proposal_limits raft_host ticker"
     " transport",
-    "consensus.multiraft": "disk_stall engine group",
+    "consensus.multiraft": "disk_stall engine group status",
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",
-    "consensus.wal": "appender disk group_index reclamation record recovery relocation segment segment_pool"
-    " shared_log writer",
+    "consensus.wal": "appender disk group_index reclamation record recovery relocation replay segment"
+    " segment_pool segment_reader shared_log writer",
     "fs.client": "admission filesystem handle_bits handles kernel_view lock_delegations locks open_file page_cache"
     " unlinked_files write_budget write_errors",
     "fs.client.data": "extents reader slice_ranges staging",

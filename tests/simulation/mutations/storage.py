@@ -11,10 +11,10 @@ from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, 
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
-from curve_storage.consensus.wal import recovery
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.record import STATE, TRUNCATE, segment_of
 from curve_storage.consensus.wal.segment import release_copied
+from curve_storage.consensus.wal.segment_reader import SegmentReader
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.replica_server import snapshot_install
 from curve_storage.system import atomic_file
@@ -23,7 +23,7 @@ from tests.simulation.mutations.registry import COPYSET, LOG, apply_in_spite_of,
 
 @mutation("WAL records are accepted without verifying their checksum", LOG)
 def torn_records_are_trusted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(recovery._Reader, "intact", lambda self, offset, record: True)
+    patch.setattr(SegmentReader, "intact", lambda self, offset, record: True)
 
 
 @mutation("A truncation of the log is not recorded", LOG)
@@ -38,8 +38,8 @@ def truncations_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("WAL recovery accepts old records in a reused segment, because it ignores their segment number and salt", LOG)
 def stale_records_in_reused_segments_are_accepted(patch: pytest.MonkeyPatch) -> None:
-    original = recovery._Reader.header
-    patch.setattr(recovery._Reader, "header", lambda self, offset, owner: original(self, offset, None))
+    original = SegmentReader.header
+    patch.setattr(SegmentReader, "header", lambda self, offset, owner: original(self, offset, None))
 
 
 @mutation("A new WAL segment does not repeat the state of each group", LOG)

@@ -430,9 +430,9 @@ def test_segment_renamed_by_a_killed_process_keeps_its_name_after_power_loss(mon
 
 def test_crash_sweep_detects_a_wal_that_accepts_torn_records(monkeypatch) -> None:  # type: ignore[no-untyped-def]
     """The sweep must fail if record checksums are not verified."""
-    from curve_storage.consensus.wal import recovery
+    from curve_storage.consensus.wal.segment_reader import SegmentReader
 
-    monkeypatch.setattr(recovery._Reader, "intact", lambda self, offset, record: True)
+    monkeypatch.setattr(SegmentReader, "intact", lambda self, offset, record: True)
     try:
         sweep(2, 25)
     except Exception:

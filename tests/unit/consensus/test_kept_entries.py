@@ -18,7 +18,7 @@ async def test_entries_are_retained_for_catch_up_after_a_long_snapshot_transfer(
     group: Any = SimpleNamespace(id=1, raft=raft, log=SimpleNamespace(pinned=None, base_index=5))
     host: Any = SimpleNamespace(clock=clock, engine=SimpleNamespace(groups={1: group}))
     sender = SnapshotSender(host)
-    sender._pin(group, 4, 7)
+    sender._pins.pin(group, 4, 7)
     sender._running[1, 4] = asyncio.ensure_future(asyncio.sleep(0))
     for seconds in range(300):
         clock.advance(1.0)
@@ -43,12 +43,12 @@ async def test_entries_dropped_for_lack_of_space_are_not_retained_for_the_next_s
     host: Any = SimpleNamespace(clock=ManualClock(), engine=SimpleNamespace(groups={1: group}))
     sender = SnapshotSender(host)
     put(log, 1, 7)
-    sender._pin(group, 4, 7)
+    sender._pins.pin(group, 4, 7)
     put(log, 1, 60)
     still.released = 60
     assert still.releasable() == 7 and not log.reclaim_segments()[0]
     still.pinned = None
     assert log.reclaim_segments()[0] and still.base_index > 7
-    sender._pin(group, 5, 60)
+    sender._pins.pin(group, 5, 60)
     assert still.releasable() == 60
     log.close()

@@ -6,7 +6,7 @@
 - `ticker` and `flush_scheduler`: the single timer, and when the engine runs.
 - `proposal_limits`: how many proposals may be pending.
 - `checkpointer`, `relocator`, `entry_rewriter` and `segment_preallocator`: keep space in the write-ahead log (WAL).
-- `snapshot_sender` and `snapshot_receiver`: Raft snapshot transfer.
+- `snapshot_sender`, `snapshot_rate_limit`, `snapshot_pins` and `snapshot_receiver`: Raft snapshot transfer.
 - `payload_loader`: reads external payloads back for followers that lag.
 - `disk_watchdog` and `metrics`: monitoring.
 

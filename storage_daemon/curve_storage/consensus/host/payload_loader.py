@@ -122,7 +122,7 @@ class PayloadLoader:
 
     def _leads(self, group: Group, term: int) -> bool:
         """Return whether this replica still exists and is the leader of `term`. Either can change at any `await`."""
-        return group.leading == term and self._host.engine.groups.get(group.id) is group
+        return group.leading_term == term and self._host.engine.groups.get(group.id) is group
 
     async def _check_superseded(
         self, group: Group, store: PayloadStore, entry: LogEntry, missing_parts: int, term: int

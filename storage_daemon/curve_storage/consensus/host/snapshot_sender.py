@@ -1,28 +1,18 @@
 """Send Raft snapshots to members whose missing entries have been discarded from the log (dissertation §5.1).
 
-A transfer is a sequence of numbered pieces. Only one is in flight at a time, which provides back-pressure, and all
-transfers of a process share one rate limit. After a broken connection, the transfer resumes with the unacknowledged
-piece. The log keeps the entries after the snapshot until the receiver has caught up or a time or size limit is reached.
-
-If clients write faster than the rate limit, a member would need one snapshot after another indefinitely. So from the
-third consecutive snapshot on, each may go twice as fast as the previous one.
-
-The entries that the log keeps for a receiver are said to be *pinned*. Most state here is kept by (group, member).
-`group.raft` becomes None if the replica is found corrupt, which can happen during any `await`.
-
 Start reading at `SnapshotSender._run`. A transfer (`_transfer`) has three steps:
 
 1. SNAPSHOT_BEGIN. The receiver replies whether it needs the snapshot, and which data it already has (`held`).
-2. SNAPSHOT_PIECE, for each piece of the remaining data.
+2. SNAPSHOT_PIECE, for each piece of the remaining data. Only one is in flight at a time, which provides back-pressure.
 3. SNAPSHOT_COMMIT. The receiver installs the snapshot, and replies with the log index that it has reached.
 
-The pieces come from the state machine's *source*, which describes the state at the log index `source.index`. A source
-that also streams the changes made during the transfer *advances* that index. The receiver then needs only the entries
-after the final index, which the commit tells it. (The field `SnapshotBegin.source` is unrelated: it is the sender's
-ID.)
+After a broken connection, the transfer resumes with the unacknowledged request. `SnapshotRateLimit` paces the pieces,
+and `SnapshotPins` keeps the entries that follow the snapshot until the receiver has caught up.
 
-Raft keeps two times for each member in its `Progress`: `active`, when it last replied, and `advanced`, when it last
-stored something. The addition of a new member (a learner) fails if either is too long ago.
+The state machine provides the snapshot, which describes its state at the log index `snapshot.index`. If it also streams
+the changes made during the transfer, that index *advances*, and the commit tells the receiver the final one.
+
+`group.raft` becomes None if the replica is found corrupt, which can happen during any `await`.
 """
 
 from __future__ import annotations
@@ -31,7 +21,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -39,23 +29,23 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.consensus.api import Buffer, SnapshotPiece
 from curve_storage.consensus.entry import pack_membership
 from curve_storage.consensus.host.context import RaftHostContext
+from curve_storage.consensus.host.snapshot_pins import SnapshotPins
+from curve_storage.consensus.host.snapshot_rate_limit import SnapshotRateLimit
 from curve_storage.consensus.multiraft.group import Group
+from curve_storage.consensus.raft.progress import Progress
 from curve_storage.consensus.raft.replication import Replication
 from curve_storage.errors import Aborted, CurveError, Overloaded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
 
 log = logs.get("consensus.snapshots")
-_PIN_SECONDS = 60.0
-"""Seconds for which the log keeps the entries after a snapshot once its transfer has ended."""
 _COMMIT_TIMEOUT = 120.0
 _RETRY_DELAY_SECONDS = 0.1
 _MAX_RETRY_DELAY_SECONDS = 5.0
-_MAX_RATE_DOUBLINGS = 10
 
 
 class SnapshotBegin(msgspec.Struct, frozen=True):
-    """The request that starts or resumes the snapshot transfer identified by `id`."""
+    """The request that starts or resumes the snapshot transfer `id` from the member `source` to `destination`."""
 
     group: int
     source: int
@@ -111,13 +101,6 @@ class CommitReply(msgspec.Struct, frozen=True):
     index: int
 
 
-class _Pin(NamedTuple):
-    """Keeps a group's entries after the index `after` for one member, at most until the monotonic time `until`."""
-
-    after: int
-    until: float
-
-
 class SnapshotSender:
     """Runs the outgoing snapshot transfers of all groups, limited in concurrency and rate."""
 
@@ -127,11 +110,8 @@ class SnapshotSender:
         self._slots: asyncio.Semaphore | None = None
         self._backoffs: dict[tuple[int, int], Backoff] = {}
         """The backoff of each (group, member) whose last transfer failed."""
-        self._consecutive_snapshots: dict[tuple[int, int], int] = {}
-        """For each (group, member), how many snapshots the member has installed without catching up."""
-        self._free_at = 0.0
-        """The monotonic time from which the rate limit allows the next piece of any transfer."""
-        self._pins: dict[tuple[int, int], _Pin] = {}
+        self._rate_limit = SnapshotRateLimit(host)
+        self._pins = SnapshotPins(host)
 
     def start(self, group: Group, member_id: int) -> None:
         key = (group.id, member_id)
@@ -145,6 +125,11 @@ class SnapshotSender:
             if group_id == group:
                 task.cancel()
 
+    def unpin(self, now: float) -> None:
+        """Stop keeping log entries for the receivers that have caught up, left the group, or take too long."""
+        for group_id, member_id in self._pins.expire(now, in_transfer=self._running):
+            self._rate_limit.reset(group_id, member_id)
+
     async def _run(self, group: Group, member_id: int) -> None:
         """Make one attempt to send a snapshot, and tell Raft the outcome. Raft asks again if it still needs one."""
         host = self._host
@@ -155,7 +140,7 @@ class SnapshotSender:
                 return
             is_retry = (group.id, member_id) in self._backoffs
             async with self._transfer_slot(group.raft.leadership.replication, member_id, is_retry=is_retry):
-                if group.raft is not None and group.leading:
+                if group.raft is not None and group.leading_term:
                     reached = await self._transfer(group, member_id)
             host.metrics.snapshots.labels("sent", "done").inc()
             self._backoffs.pop((group.id, member_id), None)
@@ -179,8 +164,8 @@ class SnapshotSender:
     async def _transfer_slot(self, replication: Replication, member_id: int, *, is_retry: bool) -> AsyncIterator[None]:
         """Hold one of the slots that limit how many Raft snapshots this process sends concurrently.
 
-        Adding a learner fails if `progress.advanced`, the time of its last progress, is too long ago. This adjusts that
-        time in two cases, so that the timeout measures only the learner itself.
+        The addition of a new member fails if `progress.advanced`, the time at which it last stored something, is too
+        long ago. That timeout is meant to measure only the member itself, so the time is corrected here.
         """
         if self._slots is None:
             self._slots = asyncio.Semaphore(self._host.config.snapshot_concurrency)
@@ -190,20 +175,17 @@ class SnapshotSender:
             await self._slots.acquire()
         finally:
             replication.queued.discard(member_id)
-        before = 0.0
+        advanced_before_attempt = 0.0
         if (progress := replication.progress.get(member_id)) is not None:
-            # Waiting for other transfers may take hours, and must not count. If the last progress was at 100 s and the
-            # wait lasted from 110 s to 500 s, the result is 490 s: the learner has still been idle for 10 s. If there
-            # was progress during the wait, only the time since then is added.
-            progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
-            before = progress.advanced
+            _exclude_wait(progress, since=since, now=self._host.clock.monotonic())
+            advanced_before_attempt = progress.advanced
         try:
             yield
         except CurveError:
             # The pieces of a retry that fails too are no progress. A disk that is too small would accept some pieces on
             # every attempt, and never time out.
             if is_retry and progress is not None:
-                progress.advanced = before
+                progress.advanced = advanced_before_attempt
             raise
         finally:
             self._slots.release()
@@ -225,12 +207,12 @@ class SnapshotSender:
         host = self._host
         if group.installing:
             raise Aborted("cannot send a snapshot while this replica is installing one", where=f"group {group.id}")
-        source = await group.machine.snapshot()
+        snapshot = await group.machine.snapshot()
         try:
-            begin = self._describe(group, member_id, random.getrandbits(62), source.index)
-            self._pin(group, member_id, source.index)
-            log.info("sending a snapshot", group=group.id, member=member_id, index=source.index)
-            if (multiplier := self._rate_multiplier(group.id, member_id)) > 1:
+            begin = self._describe(group, member_id, random.getrandbits(62), snapshot.index)
+            self._pins.pin(group, member_id, snapshot.index)
+            log.info("sending a snapshot", group=group.id, member=member_id, index=snapshot.index)
+            if (multiplier := self._rate_limit.multiplier(group.id, member_id)) > 1:
                 log.warning(
                     "writes are outpacing Raft snapshots; sending this one faster than the configured rate limit",
                     group=group.id,
@@ -242,33 +224,32 @@ class SnapshotSender:
                 await asyncio.sleep(_RETRY_DELAY_SECONDS)
                 return reply.commit
             if reply.held:
-                source.exclude_existing(reply.held)
+                snapshot.exclude_existing(reply.held)
             number = 0
-            async for piece in source.pieces():
-                # A source may advance its index during the transfer, which releases the entries up to it.
-                if source.index != begin.index:
-                    self._pin(group, member_id, source.index)
+            async for piece in snapshot.pieces():
+                # If the snapshot has advanced, the entries up to its new index need not be kept.
+                if snapshot.index != begin.index:
+                    self._pins.pin(group, member_id, snapshot.index)
                 for part in _split_piece(piece, host.config.snapshot_piece):
                     number += 1
                     await self._piece(group, begin, reply.held, member_id, number, part)
-            final = begin if source.index == begin.index else self._describe(group, member_id, begin.id, source.index)
-            commit = SnapshotCommit(group.id, begin.id, number, None if final is begin else final)
+            advanced = None
+            if snapshot.index != begin.index:
+                advanced = self._describe(group, member_id, begin.id, snapshot.index)
+            commit = SnapshotCommit(group.id, begin.id, number, advanced)
             done = await self._call(
                 begin, member_id, MessageType.SNAPSHOT_COMMIT, msgspec.msgpack.encode(commit), timeout=_COMMIT_TIMEOUT
             )
-            log.info("snapshot sent", group=group.id, member=member_id, index=source.index, pieces=number)
-            self._count_snapshot(group.id, member_id)
+            log.info("snapshot sent", group=group.id, member=member_id, index=snapshot.index, pieces=number)
+            self._rate_limit.count_snapshot(group.id, member_id)
             return msgspec.msgpack.decode(done.meta, type=CommitReply).index
-        # A source that streams changes raises this if they arrive faster than it can send them, perhaps because of the
-        # rate limit. Counting this attempt as a snapshot raises the limit for later ones.
+        # A snapshot that streams changes raises this if they arrive faster than it can send them, perhaps because of
+        # the rate limit. Counting this attempt as a snapshot raises the limit for later ones.
         except Overloaded:
-            self._count_snapshot(group.id, member_id)
+            self._rate_limit.count_snapshot(group.id, member_id)
             raise
         finally:
-            source.close()
-
-    def _count_snapshot(self, group: int, member_id: int) -> None:
-        self._consecutive_snapshots[group, member_id] = self._consecutive_snapshots.get((group, member_id), 0) + 1
+            snapshot.close()
 
     def _describe(self, group: Group, member_id: int, transfer_id: int, index: int) -> SnapshotBegin:
         """Describe the snapshot at a log index. Raises Aborted if the log does not have that entry."""
@@ -292,12 +273,12 @@ class SnapshotSender:
     ) -> None:
         host = self._host
         size = len(piece.data)
-        await self._throttle(size / self._rate_multiplier(group.id, member_id))
+        await self._rate_limit.wait(group.id, member_id, size)
         head = msgspec.msgpack.encode(PieceHeader(begin.group, begin.id, number, piece.name, piece.offset))
         await self._call(begin, member_id, MessageType.SNAPSHOT_PIECE, head, piece.data, held)
         host.metrics.snapshot_bytes_sent.inc(size)
         raft = group.raft
-        if raft is None or not group.leading:
+        if raft is None or not group.leading_term:
             raise Aborted("stopped sending the Raft snapshot because leadership was lost", where=f"group {group.id}")
         raft.snapshot_progress(member_id, host.clock.monotonic())
 
@@ -335,30 +316,30 @@ class SnapshotSender:
                 if not error.retryable or remaining < 2 * _RETRY_DELAY_SECONDS:
                     raise
             await asyncio.sleep(_RETRY_DELAY_SECONDS)
-            if begin is not None:
-                # The receiver may have restarted, in which case it no longer knows this transfer.
-                reply = await self._try_resume(begin, member_id)
-                # A commit is repeated whatever the reply is. If only its acknowledgement was lost, the receiver no
-                # longer needs the snapshot, which would abort the transfer below, but it does answer the repeated
-                # commit.
-                if kind == MessageType.SNAPSHOT_COMMIT:
-                    continue
-                while reply is None:
-                    if host.clock.monotonic() > deadline:
-                        raise Unavailable("the receiver of the snapshot is not responding", where=f"member {member_id}")
-                    await asyncio.sleep(_RETRY_DELAY_SECONDS)
-                    reply = await self._try_resume(begin, member_id)
-                if not reply.needed:
-                    raise Aborted("the receiver no longer needs this snapshot", where=f"member {member_id}")
-                # The source has left out what the receiver held at the start. A restarted receiver begins the transfer
-                # again, possibly with other data. It would reject a later piece as out of order, but accept the first,
-                # and then keep chunks that are now stale or deleted.
-                if reply.held != held:
-                    raise Aborted(
-                        "stopped sending the Raft snapshot because the receiver has restarted",
-                        where=f"member {member_id}",
-                        todo="The transfer is retried automatically",
-                    )
+            # The receiver may have restarted, in which case it no longer knows this transfer.
+            if begin is not None and kind == MessageType.SNAPSHOT_COMMIT:
+                # Ignore the reply. If only the acknowledgement of the commit was lost, the receiver says that it does
+                # not need the snapshot, but it still answers the repeated commit.
+                await self._try_resume(begin, member_id)
+            elif begin is not None:
+                await self._resume(begin, member_id, held, deadline)
+
+    async def _resume(self, begin: SnapshotBegin, member_id: int, held: bytes, deadline: float) -> None:
+        """Wait until the receiver is ready for the next piece. Raises CurveError if the transfer cannot continue."""
+        while (reply := await self._try_resume(begin, member_id)) is None:
+            if self._host.clock.monotonic() > deadline:
+                raise Unavailable("the receiver of the snapshot is not responding", where=f"member {member_id}")
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
+        if not reply.needed:
+            raise Aborted("the receiver no longer needs this snapshot", where=f"member {member_id}")
+        # The pieces leave out what the receiver held at the start. A restarted receiver may hold other data, and would
+        # then keep chunks that are stale or deleted.
+        if reply.held != held:
+            raise Aborted(
+                "stopped sending the Raft snapshot because the receiver has restarted",
+                where=f"member {member_id}",
+                todo="The transfer is retried automatically",
+            )
 
     async def _try_resume(self, begin: SnapshotBegin, member_id: int) -> BeginReply | None:
         """Ask the receiver to resume a snapshot transfer, and return its reply, or None after a retryable error."""
@@ -373,59 +354,14 @@ class SnapshotSender:
             return None
         return msgspec.msgpack.decode(reply.meta, type=BeginReply)
 
-    def _rate_multiplier(self, group: int, member_id: int) -> int:
-        """Return the factor by which the current snapshot for this member may exceed the rate limit."""
-        # After 0, 1, 2, 3, ... snapshots without catching up, the factor is 1, 1, 2, 4, ...
-        doublings = max(self._consecutive_snapshots.get((group, member_id), 0) - 1, 0)
-        return 1 << min(doublings, _MAX_RATE_DOUBLINGS)
 
-    async def _throttle(self, size: float) -> None:
-        """Wait until `size` bytes may be sent under the rate limit that all transfers share."""
-        rate = self._host.config.snapshot_bytes_per_second
-        now = self._host.clock.monotonic()
-        start = max(self._free_at, now)
-        self._free_at = start + size / rate
-        # A very short wait is skipped. It stays in `_free_at`, so a later piece makes up for it.
-        if start - now > 0.005:
-            await asyncio.sleep(start - now)
+def _exclude_wait(progress: Progress, *, since: float, now: float) -> None:
+    """Keep the time that a transfer has waited for a slot, which may be hours, from counting as a lack of progress.
 
-    # --- pinning entries ------------------------------------------------------------------------------------------
-
-    def _pin(self, group: Group, member_id: int, index: int) -> None:
-        self._pins[(group.id, member_id)] = _Pin(index, self._host.clock.monotonic() + _PIN_SECONDS)
-        self._apply_pins(group.id)
-
-    def unpin(self, now: float) -> None:
-        """Stop retaining log entries for snapshot receivers that have caught up, left the group, or take too long."""
-        if not self._pins:
-            return
-        for (group_id, member_id), (index, until) in list(self._pins.items()):
-            # The time limit counts from the end of the transfer, so keep extending it until then.
-            if (group_id, member_id) in self._running:
-                self._pins[(group_id, member_id)] = _Pin(index, now + _PIN_SECONDS)
-                continue
-            group = self._host.engine.groups.get(group_id)
-            raft = group.raft if group is not None else None
-            progress = raft.progress.get(member_id) if raft is not None else None
-            # `match` is the last index that the member has stored. It may lack the newest entry and still count.
-            caught_up = progress is not None and raft is not None and progress.match + 1 >= raft.log.last
-            # There is no progress record if the member has left the group, or if this replica no longer leads it.
-            if progress is None or caught_up or now > until:
-                del self._pins[(group_id, member_id)]
-                self._consecutive_snapshots.pop((group_id, member_id), None)
-                self._apply_pins(group_id)
-
-    def _apply_pins(self, group_id: int) -> None:
-        """Make the WAL keep a group's entries after its oldest snapshot in transit, so the receiver can catch up.
-
-        The WAL discards pinned entries if it runs short of space, which moves `base_index` past the pin. Such a pin is
-        ignored from then on: its first entries are gone, so the rest is useless.
-        """
-        group = self._host.engine.groups.get(group_id)
-        if group is not None:
-            base = group.log.base_index
-            pins = [pin.after for (owner, _), pin in self._pins.items() if owner == group_id and pin.after >= base]
-            group.log.pinned = min(pins) if pins else None
+    If the last progress was at 100 s and the wait lasted from 110 s to 500 s, it moves to 490 s: the member has still
+    been idle for 10 s. If there was progress during the wait, it moves to the end of the wait.
+    """
+    progress.advanced += now - max(since, progress.advanced)
 
 
 def _split_piece(piece: SnapshotPiece, limit: int) -> list[SnapshotPiece]:

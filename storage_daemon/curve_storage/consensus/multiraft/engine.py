@@ -1,25 +1,25 @@
 """The multi-Raft engine: drives all groups of a process over their shared write-ahead log (WAL).
 
-The host, or a simulation, calls `flush` once per iteration of the event loop. It feeds queued proposals to the Raft
-cores, sorts their output into one WAL batch and one message list per peer, applies committed entries, and completes
-proposals and reads. The caller then sends the messages and writes the batch.
+Each group has a *core*, the `Raft` object, which performs no I/O and returns its output as a `Ready`. Inputs such as
+`step` and `propose` mark the group as *dirty*. The host then calls `flush`, which is the place to start reading. It
+sorts the output of the dirty groups into one WAL batch and one message list per peer, and applies committed entries.
+The host sends the messages, writes the batch, and calls `batch_done`.
 
-Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once.
+Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once. A proposal
+waits in `Group.queue` until a flush appends it to the log, and then in `Group.pending` until its entry is applied.
 
-Start reading at `flush`. A group is *dirty* if its core may have output. A replica is *corrupt* if its log or state is
-damaged, and then has no core. It is *halted* if the next entry needs a newer version (see `version_halt`). An
-*external* entry is one whose payload the state machine has stored itself (see `consensus.payloads`). The machine
-already has that payload, so the entry is applied with an empty one.
-
-A *core* is the `Raft` object of one replica. It performs no I/O, and returns its output as a `Ready`. A proposal waits
-in `Group.queue` until a flush appends it to the log, and then in `Group.pending` until its entry is applied. A log's
-*base* is the index of the last entry that it has discarded, and `released` is the index of its last checkpoint. An idle
+A *checkpoint* makes the state machine durable up to an index, so that the WAL may discard the entries up to there. An
+*external* entry is one whose payload the state machine has stored itself, so it is applied with an empty one. An idle
 group *hibernates*: it suspends its timers until something wakes it.
 
-A *checkpoint* makes the state machine durable up to an index, so that the WAL may discard the entries up to there. A
-member that needs discarded entries *installs* a Raft snapshot instead, in three steps: `begin_install` records the
-intent in the WAL, the caller replaces the state machine's data, and `finish_install` resets the log. The core's
-`hold_apply` flag keeps it from handing out committed entries during an installation or a halt.
+A replica can be in three exceptional states:
+
+- *Corrupt*: its log or state is damaged. It has no core, so `raft` is None.
+- *Halted*: its next entry needs a newer version of the software.
+- *Installing* a Raft snapshot, because it needs discarded entries. `begin_install` records the intent in the WAL, the
+  caller replaces the state machine's data, and `finish_install` resets the log.
+
+In the last two, the core's `hold_apply` flag keeps it from handing out committed entries.
 """
 
 from __future__ import annotations
@@ -31,16 +31,17 @@ from typing import Any, Final
 
 from curve_storage.consensus.api import Buffer, GroupStatus, Membership, Role, StateMachine
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, LogEntry, LoggedMembership, check_known
+from curve_storage.consensus.entry import COMMAND, LogEntry, check_known
 from curve_storage.consensus.multiraft.disk_stall import DiskStall
 from curve_storage.consensus.multiraft.group import EngineListener, Group, LoggedProposal, Proposal
-from curve_storage.consensus.multiraft.version_halt import UnreadableStateMachine, VersionHalt
-from curve_storage.consensus.payloads import EXTERNAL, PayloadStore, PayloadWrite
+from curve_storage.consensus.multiraft.replica_start import start_replica
+from curve_storage.consensus.multiraft.status import status_of
+from curve_storage.consensus.multiraft.version_halt import VersionHalt
+from curve_storage.consensus.payloads import EXTERNAL, PayloadWrite
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, Ready, RestoredState, RoleChange
+from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, Ready, RoleChange
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import DiskFile
-from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import Aborted, AlreadyExists, Corruption, CurveError, NewerVersion, NotFound, NotLeader
 
@@ -63,13 +64,9 @@ send that much: it omits what was overwritten, and its rate is limited.
 """
 
 
-def _describe_gap(restored: RestoredState, applied: int) -> str:
-    """Return why a state machine at index `applied` cannot continue with this log, or an empty string if it can."""
-    if applied < restored.base_index:
-        return f"entries {applied + 1}…{restored.base_index} are no longer in the log"
-    if applied > restored.last_index:
-        return f"entries {restored.last_index + 1}…{applied} were applied but are not in the log"
-    return ""
+def _deadline_of(group: Group, raft: Raft) -> float:
+    """Return when the group must next be ticked. A halted replica has a timer of its own, to give up leadership."""
+    return raft.deadline if group.halt is None else group.halt.deadline(raft)
 
 
 class MultiRaftEngine:
@@ -89,8 +86,9 @@ class MultiRaftEngine:
         self._dirty: list[Group] = []
         self.backlog: dict[int, Group] = {}
         """The groups whose remaining committed entries were left for a later `flush`, by ID."""
-        self._ticked = _NEVER_TICKED
-        self._stall = DiskStall(config)
+        self._last_tick_at = _NEVER_TICKED
+        # While the shared disk hangs, this makes all replicas avoid leadership.
+        self._disk_stall = DiskStall(config)
         self.due = 0.0
         """The earliest timer deadline of any group. `tick` has nothing to do before this time."""
         self.touched: set[int] = set()
@@ -111,65 +109,13 @@ class MultiRaftEngine:
         """
         if group in self.groups:
             raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.member_id}")
-        log = self.log.groups.get(group)
-        # An UnreadableStateMachine stands in for on-disk state that needs a newer version, so the replica starts
-        # halted. It takes its durable index from the log in `halt`, which must therefore be called first.
-        halt = machine.halt(log, now) if log is not None and isinstance(machine, UnreadableStateMachine) else None
-        durable = machine.durable_index()
-        if log is None:
-            if membership is None:
-                raise NotFound(
-                    f"cannot start Raft group {group}: the write-ahead log has no record of it",
-                    where=f"member {self.member_id}",
-                    todo="Pass a membership to create the group",
-                )
-            log = self.log.create_group(group, membership)
-            restored = log.restored(0)
-            restored.configs = [LoggedMembership(0, membership)]
-            # A new group must have an empty state machine. Otherwise the WAL has lost the group, including its votes.
-            if durable:
-                log.corrupt = (
-                    f"the state machine is at index {durable}, but the write-ahead log has no record of the group"
-                )
-        else:
-            restored = self._finish_interrupted_install(log, durable) or log.restored(durable)
-            log.corrupt = log.corrupt or _describe_gap(restored, durable)
-            log.released = durable
-        store: PayloadStore | None = getattr(machine, "payloads", None)
-        if store is not None and not log.corrupt:
-            try:
-                # The entries after the checkpoint will be applied again, so the store must keep their payloads.
-                store.recover(log.external_entries(durable) if restored.last_index > durable else [])
-            except Corruption as error:
-                log.corrupt = error.what
-        raft = None
-        if not log.corrupt:
-            raft = Raft(self.member_id, group, self._config, self._rng, log, restored, now)
-        members = restored.configs[-1].membership if restored.configs else Membership(voters=())
-        replica = self.groups[group] = Group(group, machine, log, raft, members)
-        replica.checkpointed_at = now
-        replica.halt = halt
-        if raft is not None:
-            raft.output.hold_apply = halt is not None
-            self._limit_external_entries(replica)
+        replica = self.groups[group] = start_replica(
+            group, machine, membership, wal=self.log, member_id=self.member_id, config=self._config, rng=self._rng,
+            now=now,
+        )  # fmt: skip
+        self._limit_external_entries(replica)
         self.mark_dirty(replica)
         return replica
-
-    def _finish_interrupted_install(self, log: GroupLog, durable: int) -> RestoredState | None:
-        """Finish a Raft snapshot installation that a crash interrupted, unless it has been abandoned since.
-
-        `durable` is the log index that the state machine has on disk. Returns the state from which to start the Raft
-        core, or None if there was nothing to finish.
-        """
-        # `pending` is the snapshot whose installation the WAL has recorded as begun. If the state machine is behind it,
-        # it was not installed, and the old log is still valid. If the log has reached its last entry, the replica has
-        # caught up from entries instead. Only in the remaining case must the log be reset to the snapshot.
-        if log.pending is not None and durable >= log.pending.last_index and not log.corrupt:
-            index, term, membership = log.pending
-            if not log.reached(index, term):
-                self.log.restore(log, index, term, membership, None)
-                return log.installed(index, term, membership)
-        return None
 
     def remove_group(self, group: int, done: Callable[[], None]) -> None:
         """Stop the group, fail its pending requests, and call `done` when its removal is durable."""
@@ -205,8 +151,8 @@ class MultiRaftEngine:
         group.raft = None
         self.touched.add(group.id)
         self._abort(group, f"this replica is damaged: {error.what}")
-        if group.leading:
-            group.leading = 0
+        if group.leading_term:
+            group.leading_term = 0
             group.machine.on_role(False, 0)
 
     def _halt(self, group: Group, index: int, error: NewerVersion, now: float) -> None:
@@ -226,43 +172,39 @@ class MultiRaftEngine:
             self._dirty.append(group)
 
     def tick(self, now: float) -> None:
-        """Run the election and heartbeat timers that are due in any Raft group.
-
-        Groups are scanned only if a deadline has passed or the process was paused.
-        """
-        before = self._ticked
-        self._ticked = now
-        # A long gap between ticks means that the whole process did not run. This is unrelated to `set_apply_paused`.
-        paused = now - before > self._config.pause
-        # While the shared disk counts as hung (`hangs`), replicas here avoid leadership. `begin`, below, enters that
-        # state, and `watch` leaves it once the disk has kept up for a while.
-        if self._stall.hangs:
-            self._stall.watch(self.groups.values(), now)
-        if now < self.due and not paused:
+        """Run the election and heartbeat timers that are due in any Raft group."""
+        previous_tick_at = self._last_tick_at
+        self._last_tick_at = now
+        if self._disk_stall.hangs:
+            # This ends the stall if the disk has recovered.
+            self._disk_stall.watch(self.groups.values(), now)
+        # After a long gap between ticks, in which the whole process did not run, every core must be ticked.
+        was_suspended = now - previous_tick_at > self._config.pause
+        if now < self.due and not was_suspended:
             return
         due = now + _MAX_TICK_INTERVAL_SECONDS
-        hangs = False
+        has_found_slow_disk = False
         for group in self.groups.values():
             raft = group.raft
             if raft is None:
                 continue
-            halt = group.halt
-            deadline = raft.deadline if halt is None else halt.deadline(raft)
-            if now >= deadline or paused:
-                # A core takes a long gap between its ticks for a pause of the process, but it is not ticked while it
-                # has nothing due. Give it the time of the engine's previous tick, so that it sees only real pauses.
-                raft.last_tick = max(raft.last_tick, before)
-                if raft.tick(now):
-                    self.mark_dirty(group)
-                if halt is not None:
-                    halt.transfer_leadership(raft, now)
-                deadline = raft.deadline if halt is None else halt.deadline(raft)
-            due = min(due, deadline)
-            hangs = hangs or raft.disk_hangs
-        # One leader has found the disk to be slow. All groups share that disk, so tell the others too.
-        if hangs and not self._stall.hangs:
-            due = self._stall.begin(self.groups.values(), now)
+            if was_suspended or now >= _deadline_of(group, raft):
+                self._tick_group(group, raft, previous_tick_at, now)
+            due = min(due, _deadline_of(group, raft))
+            has_found_slow_disk = has_found_slow_disk or raft.disk_hangs
+        # All groups share the disk, so tell the others too.
+        if has_found_slow_disk and not self._disk_stall.hangs:
+            due = self._disk_stall.begin(self.groups.values(), now)
         self.due = due
+
+    def _tick_group(self, group: Group, raft: Raft, previous_tick_at: float, now: float) -> None:
+        # A core takes a long gap between its own ticks for a suspension of the process, but it is not ticked while it
+        # has nothing due. Give it the time of the engine's previous tick, so that it sees only real suspensions.
+        raft.last_tick = max(raft.last_tick, previous_tick_at)
+        if raft.tick(now):
+            self.mark_dirty(group)
+        if group.halt is not None:
+            group.halt.transfer_leadership(raft, now)
 
     def step(self, message: Message, now: float) -> None:
         """Deliver a message to its group, or drop it if the group is absent or damaged or cannot accept entries."""
@@ -368,55 +310,65 @@ class MultiRaftEngine:
             for group in self.backlog.values():
                 self.mark_dirty(group)
             self.backlog.clear()
-        rounds = 0
+        is_first_round = True
         while self._dirty:
-            rounds += 1
-            dirty = self._dirty
-            self._dirty = []
-            committed: list[tuple[Group, Raft, list[LogEntry]]] = []
-            # Each round has three steps: collect the output of all dirty groups, apply their committed entries, and
-            # finish the work that applying has deferred. A step can remove a group or mark it as corrupt, so the later
-            # ones check that it is still the same.
-            for group in dirty:
-                group.dirty = False
-                self.touched.add(group.id)
-                raft = group.raft
-                if raft is None or self.groups.get(group.id) is not group:
-                    continue
-                try:
-                    if entries := self._collect(group, raft, now):
-                        committed.append((group, raft, entries))
-                except Corruption as error:
-                    self.mark_corrupt(group, error)
-                if raft.deadline < self.due:
-                    self.due = raft.deadline
+            committed = self._collect_dirty_groups(now)
             if committed and dispatch is not None:
                 dispatch()
+            # Applying can remove any group or mark it as corrupt, so each step checks the group again.
             for group, raft, entries in committed:
-                if group.raft is raft and self.groups.get(group.id) is group:
+                if group.raft is raft and self._is_running(group):
                     try:
                         self._apply(group, entries, now)
                     except Corruption as error:
                         self.mark_corrupt(group, error)
-            # Deferred work runs only now, after all results have been sent, because no client is waiting for it.
+            # This runs only after all results have been sent, because no client is waiting for it.
             for group, raft, entries in committed:
-                if self.groups.get(group.id) is not group:
-                    continue
-                try:
-                    group.machine.flush_applied()
-                    if group.raft is not raft:
-                        continue
-                    raft.applied_to(entries[-1].index if group.halt is None else group.halt.index - 1)
-                except Corruption as error:
-                    self.mark_corrupt(group, error)
-                    continue
-                if rounds >= 2 and raft.log.applicable:
-                    # More committed entries are waiting, because a round applies only one batch per group. From the
-                    # second round on, leave them to a later flush, so that the event loop's other work is not starved.
-                    self.backlog[group.id] = group
-                else:
-                    self.mark_dirty(group)
+                if self._is_running(group):
+                    self._finish_applying(group, raft, entries[-1].index, is_first_round)
+            is_first_round = False
         return not self.backlog
+
+    def _is_running(self, group: Group) -> bool:
+        """Return whether the replica has been neither removed nor replaced by a new one with the same ID."""
+        return self.groups.get(group.id) is group
+
+    def _collect_dirty_groups(self, now: float) -> list[tuple[Group, Raft, list[LogEntry]]]:
+        """Collect the output of all dirty groups. Return those with committed entries, their cores and the entries."""
+        dirty = self._dirty
+        self._dirty = []
+        committed: list[tuple[Group, Raft, list[LogEntry]]] = []
+        for group in dirty:
+            group.dirty = False
+            self.touched.add(group.id)
+            raft = group.raft
+            if raft is None or not self._is_running(group):
+                continue
+            try:
+                if entries := self._collect(group, raft, now):
+                    committed.append((group, raft, entries))
+            except Corruption as error:
+                self.mark_corrupt(group, error)
+            if raft.deadline < self.due:
+                self.due = raft.deadline
+        return committed
+
+    def _finish_applying(self, group: Group, raft: Raft, last_index: int, is_first_round: bool) -> None:
+        """Let the state machine do the work that it has deferred, and tell the core what has been applied."""
+        try:
+            group.machine.flush_applied()
+            if group.raft is not raft:
+                return
+            raft.applied_to(last_index if group.halt is None else group.halt.index - 1)
+        except Corruption as error:
+            self.mark_corrupt(group, error)
+            return
+        if raft.log.applicable and not is_first_round:
+            # A round applies a limited number of entries, and more are waiting. Leave them to a later flush, so that
+            # the event loop's other work is not starved.
+            self.backlog[group.id] = group
+        else:
+            self.mark_dirty(group)
 
     def _collect(self, group: Group, raft: Raft, now: float) -> list[LogEntry]:
         """Move a Raft core's output to the outgoing messages and the WAL, and return its newly committed entries.
@@ -543,12 +495,12 @@ class MultiRaftEngine:
         self.applied_entries += len(entries)
 
     def _on_role_change(self, group: Group, change: RoleChange) -> None:
-        # Like `group.leading`, this is the term in which the replica leads, or 0 if it does not.
+        # The term in which the replica now leads, or 0 if it does not.
         leading_term = change.term if change.role is Role.LEADER else 0
-        if group.leading and leading_term != group.leading:
+        if group.leading_term and leading_term != group.leading_term:
             self._abort(group, "leadership was lost, so it is unknown whether the request took effect")
-        if leading_term != group.leading:
-            group.leading = leading_term
+        if leading_term != group.leading_term:
+            group.leading_term = leading_term
             if leading_term:
                 self.leaderships += 1
             group.machine.on_role(bool(leading_term), change.term)
@@ -578,7 +530,7 @@ class MultiRaftEngine:
             self._listener.failed(proposal.token, NotLeader(reason, where=where, todo="Send the request to the leader"))
         reads = group.reads
         group.reads = {}
-        if group.raft is not None and self.groups.get(group.id) is group:
+        if group.raft is not None and self._is_running(group):
             # The Raft core is still running, and fails these reads when it stops leading. `_collect` then needs their
             # tokens.
             group.reads = reads
@@ -587,7 +539,7 @@ class MultiRaftEngine:
             self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
 
     def take_batch(self) -> WalBatch | None:
-        self._stall.writing = batch = self.log.take_batch()
+        self._disk_stall.writing = batch = self.log.take_batch()
         return batch
 
     def batch_done(self, batch: WalBatch) -> None:
@@ -595,7 +547,7 @@ class MultiRaftEngine:
 
         Each token of the batch is either (group, Ready number) or a callback.
         """
-        self._stall.writing = None
+        self._disk_stall.writing = None
         self.log.finish(batch)
         for token in batch.tokens:
             if isinstance(token, tuple):
@@ -682,42 +634,4 @@ class MultiRaftEngine:
     # --- status ----------------------------------------------------------------------------------------------------
 
     def status(self, group: Group) -> GroupStatus:
-        raft = group.raft
-        if raft is None:
-            return GroupStatus(
-                group=group.id,
-                role=Role.LEARNER,
-                term=group.log.term,
-                leader=0,
-                commit=0,
-                applied=0,
-                first_index=group.log.base_index + 1,
-                last_index=group.log.last_index,
-                membership=group.membership,
-                corrupt=True,
-            )
-        match = {}
-        if raft.role is Role.LEADER:
-            match = {member_id: progress.match for member_id, progress in raft.leadership.replication.progress.items()}
-            match[self.member_id] = raft.log.persisted
-        log = raft.log
-        change = raft.leadership.change
-        halt = group.halt
-        return GroupStatus(
-            group=group.id,
-            role=raft.role,
-            term=raft.term,
-            leader=raft.leader,
-            commit=log.commit,
-            applied=log.applied,
-            first_index=log.base + 1,
-            last_index=log.last,
-            membership=log.membership,
-            match=match,
-            change=change.state,
-            change_error=change.error,
-            hibernating=raft.hibernating,
-            halted=halt.reason if halt is not None else "",
-            halted_since=halt.since if halt is not None else 0.0,
-            change_advanced=change.last_advanced(),
-        )
+        return status_of(group, self.member_id)

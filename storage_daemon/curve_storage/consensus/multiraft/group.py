@@ -50,7 +50,7 @@ class Group:
         "halt",
         "id",
         "installing",
-        "leading",
+        "leading_term",
         "log",
         "machine",
         "membership",
@@ -80,7 +80,7 @@ class Group:
         """Proposals that are in the log but not yet applied."""
         self.reads: dict[int, Any] = {}
         """The token of each pending read, by the ID that the Raft core has given it."""
-        self.leading = 0
+        self.leading_term = 0
         """The term in which this member is the leader, or 0 if it is not the leader."""
         self.dirty = False
         """Whether the group is queued for the engine's next flush."""

@@ -18,7 +18,7 @@ the acknowledged index, `min(verified, log.persisted)`, and `hint` is the durati
 from __future__ import annotations
 
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import CONFIG
+from curve_storage.consensus.entry import CONFIG, LogEntry
 from curve_storage.consensus.raft.clock import NEVER, RaftClock
 from curve_storage.consensus.raft.log import RaftLog
 from curve_storage.consensus.raft.messages import APPEND_REPLY, HEARTBEAT_REPLY, Message
@@ -141,36 +141,19 @@ class Follower:
         if previous < log.base:
             # The entries up to the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.index > log.base]
-            known = bool(entries) or previous + len(message.entries or ()) >= log.base
-            # Unless the message reaches the base, it has nothing to continue from. Only say how far this log is.
-            if not known:
+            reaches_base = bool(entries) or previous + len(message.entries or ()) >= log.base
+            if not reaches_base:
+                # The message has nothing to continue from. Only say how far this log is.
                 self.out.reply(message, APPEND_REPLY, min(self.verified, log.persisted), log.last, False, self.lease_ns)
                 return
             previous = log.base
         elif log.term(previous) != message.log_term:
             self._reject_append(message)
             return
-        # Skip the entries that this member already has, and truncate its log at the first that conflicts.
-        start = 0
-        if previous < log.last:
-            for entry in entries:
-                if entry.index > log.last:
-                    break
-                if log.term(entry.index) != entry.term:
-                    log.truncate(entry.index)
-                    break
-                start += 1
         end = previous + len(entries)
-        fresh = entries[start:] if start else entries
-        if fresh:
-            # `extend` is faster than appending singly, but cannot handle a membership change.
-            for entry in fresh:
-                if entry.kind == CONFIG:
-                    for new_entry in fresh:
-                        log.append(new_entry)
-                    break
-            else:
-                log.extend(fresh)
+        new_entries = self._reconcile(entries) if previous < log.last else entries
+        if new_entries:
+            self._append(new_entries)
         if end > self.verified:
             self.verified = end
         # Entries after `verified` may be left over from an earlier leader, so they must not be committed.
@@ -180,9 +163,30 @@ class Follower:
         if self.verified > log.persisted:
             self.ack_due = True
         # If nothing was appended, no write will trigger a reply, so reply now with what is already durable.
-        if start == len(entries):
+        if not new_entries:
             self._acknowledged = min(self.verified, log.persisted)
             self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.lease_ns)
+
+    def _reconcile(self, entries: list[LogEntry]) -> list[LogEntry]:
+        """Truncate the log at the first of the leader's entries that conflicts with it. Return those that it lacks."""
+        log = self.log
+        present = 0
+        for entry in entries:
+            if entry.index > log.last:
+                break
+            if log.term(entry.index) != entry.term:
+                log.truncate(entry.index)
+                break
+            present += 1
+        return entries[present:] if present else entries
+
+    def _append(self, entries: list[LogEntry]) -> None:
+        # `extend` is faster than appending singly, but cannot handle a membership change.
+        if any(entry.kind == CONFIG for entry in entries):
+            for entry in entries:
+                self.log.append(entry)
+        else:
+            self.log.extend(entries)
 
     def _reject_append(self, message: Message) -> None:
         """Reject an AppendEntries request, and tell the leader the last local entry that could match its log."""

@@ -12,6 +12,6 @@ are rewritten at the end of the WAL.
 - `disk`, `segment` and `segment_pool`: file operations, segments, and the pool of their files.
 - `group_index`: each group's hard state and the positions of its entries.
 - `appender`, `relocation`, `reclamation` and `shared_log`: the layers of the class `shared_log.SharedLog`.
-- `recovery`: reads the segments at startup.
+- `recovery`, `replay` and `segment_reader`: read the segments at startup.
 - `writer`: writes the batches, on the event loop or in a thread.
 """

@@ -455,7 +455,7 @@ async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, part
         log=log, membership_at=lambda _: Membership(voters=(1, 2)), snapshot_progress=lambda *_: None
     )
     group: Any = SimpleNamespace(
-        id=parts.GROUP, machine=source.machine, raft=raft, log=log, installing=False, leading=1
+        id=parts.GROUP, machine=source.machine, raft=raft, log=log, installing=False, leading_term=1
     )
     host: Any = SimpleNamespace(
         member_id=2, clock=ManualClock(), config=ConsensusConfig(), metrics=HostMetrics(),
