@@ -1,4 +1,4 @@
-"""Remove unlinked files and delete the objects of removed slices. `fs.metadata.ops.gc` decides what is due.
+"""Remove unlinked files and delete the objects of removed slices. The metaserver decides what is due.
 
 Each batch takes three steps: ask the metaserver what is due, delete those objects from the store, and report which
 deletions succeeded. The metaserver forgets a slice only after that report, so a crash merely repeats a deletion.
@@ -121,32 +121,48 @@ async def _delete_from_store(
     session: MaintenanceSession, store_id: int, batch: list[GarbageSlice], is_paced: Callable[[], bool]
 ) -> dict[bytes, CurveError]:
     """Delete the objects of slices from one store, and return its refusals by key. Raises CurveError if it is down."""
-    failures: dict[bytes, CurveError] = {}
     stores = session.stores
-    now = session.metadata.clock.monotonic
-    remaining = iter(batch)
     await stores.check(stores.table.resolve(store_id))
+    if names := object_names((entry.ino, entry.file_slice) for entry in batch)[store_id]:
+        try:
+            await _delete_names(session, store_id, names, is_paced)
+        except CurveError:
+            # Tell an outage from a refusal by reading the marker, an object that every store has. If that works, the
+            # store refuses only some objects.
+            await stores.get(store_id, MARKER_NAME, 0, 1)
+            return await _delete_separately(session, store_id, batch)
+    return {}
 
-    async def delete_separately() -> None:
+
+async def _delete_names(
+    session: MaintenanceSession, store_id: int, names: list[str], is_paced: Callable[[], bool]
+) -> None:
+    """Delete objects a few at a time while `is_paced` returns True, and then all the rest at once."""
+    now = session.metadata.clock.monotonic
+    while len(names) > PACED_DELETION_SIZE and is_paced():
+        started = now()
+        await session.stores.delete(store_id, names[:PACED_DELETION_SIZE])
+        note_progress()
+        names = names[PACED_DELETION_SIZE:]
+        await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
+    await session.stores.delete(store_id, names)
+
+
+async def _delete_separately(
+    session: MaintenanceSession, store_id: int, batch: list[GarbageSlice]
+) -> dict[bytes, CurveError]:
+    """Delete the objects of each slice with a request of its own, and return the errors by key."""
+    failures: dict[bytes, CurveError] = {}
+    # The tasks share one iterator, so each slice is deleted by whichever is free.
+    remaining = iter(batch)
+
+    async def delete_remaining() -> None:
         for entry in remaining:
             note_progress()
             try:
-                await stores.delete(store_id, object_names([(entry.ino, entry.file_slice)])[store_id])
+                await session.stores.delete(store_id, object_names([(entry.ino, entry.file_slice)])[store_id])
             except CurveError as error:
                 failures[entry.key] = error
 
-    if names := object_names((entry.ino, entry.file_slice) for entry in batch)[store_id]:
-        try:
-            while len(names) > PACED_DELETION_SIZE and is_paced():
-                started = now()
-                await stores.delete(store_id, names[:PACED_DELETION_SIZE])
-                note_progress()
-                del names[:PACED_DELETION_SIZE]
-                await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
-            await stores.delete(store_id, names)
-        except CurveError:
-            # Tell an outage from a refusal by reading the marker, an object that every store has. If that works, the
-            # store refuses only some objects. Find them by deleting each slice separately.
-            await stores.get(store_id, MARKER_NAME, 0, 1)
-            await gather_or_cancel(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
+    await gather_or_cancel(delete_remaining() for _ in range(MAX_CONCURRENT_DELETIONS))
     return failures

@@ -16,9 +16,10 @@ from typing import Final
 from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Corruption
 from curve_storage.fs.maintenance import policy
-from curve_storage.fs.maintenance.compactor import Compactor, chunk_indexes, load_chunk
+from curve_storage.fs.maintenance.compactor import Chunk, Compactor, chunk_indexes, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles
+from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.units import MiB
 
 MIN_FILE_BYTES = MiB
@@ -50,16 +51,7 @@ async def move_unchanged(
 
     async def move_chunk(ino: int, index: int) -> None:
         while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.ctime < changed_before:
-            current = session.stores.table
-            movable = []
-            for seq, each in chunk.slices:
-                # `resolve` leads from a drained store to the one that has its objects now.
-                if each.objects and current.resolve(each.objects.store) != current.cold:
-                    # `origin` is set if the objects were written for another file, of which this one is a clone.
-                    is_borrowed = each.objects.origin and seq in chunk.shared
-                    if not is_borrowed:
-                        movable.append((seq, each))
-            plan = policy.move(movable)
+            plan = policy.move(_movable_slices(chunk, session.stores.table))
             if plan is None or not await compactor.execute(chunk, plan, cold=True):
                 return
             on_moved(plan.rewritten_bytes)
@@ -80,3 +72,17 @@ async def move_unchanged(
             break
     if damage is not None:
         raise damage
+
+
+def _movable_slices(chunk: Chunk, table: StoreTable) -> list[policy.NumberedSlice]:
+    """Return the slices of a chunk whose objects are outside the cold store, and are not borrowed by a clone."""
+    movable = []
+    for seq, each in chunk.slices:
+        # `resolve` leads from a drained store to the one that has its objects now.
+        if each.objects is None or table.resolve(each.objects.store) == table.cold:
+            continue
+        # `origin` is set if the objects were written for another file, of which this one is a clone.
+        is_borrowed = each.objects.origin != 0 and seq in chunk.shared
+        if not is_borrowed:
+            movable.append((seq, each))
+    return movable

@@ -58,14 +58,15 @@ def is_valid_slice(partition: Partition, file_slice: Slice) -> bool:
     In an encrypted file system, it must also be encrypted.
     """
     length = file_slice.length
-    salt = file_slice.salt
-    if not is_within_chunk(file_slice) or ((salt or partition.state.encrypted) and len(salt) != SALT_BYTES):
+    is_encrypted = len(file_slice.salt) > 0 or partition.state.encrypted
+    if not is_within_chunk(file_slice) or (is_encrypted and len(file_slice.salt) != SALT_BYTES):
         return False
     if file_slice.objects is not None:
-        # Each piece has a checksum of 4 bytes. A slice with a salt is encrypted, and has authentication tags instead.
-        pieces = 0 if salt else -(-length // PIECE_SIZE)
-        return not file_slice.data and len(file_slice.objects.checksums) == 4 * pieces
-    return length <= MAX_JOURNALED_DATA and len(file_slice.data) == (encrypted_size(length) if salt else length)
+        # Each PIECE_SIZE bytes have a checksum of 4 bytes. Encrypted data has authentication tags instead.
+        checksum_count = 0 if is_encrypted else -(-length // PIECE_SIZE)
+        return not file_slice.data and len(file_slice.objects.checksums) == 4 * checksum_count
+    stored_length = encrypted_size(length) if is_encrypted else length
+    return length <= MAX_JOURNALED_DATA and len(file_slice.data) == stored_length
 
 
 def is_within_chunk(file_slice: Slice) -> bool:

@@ -48,8 +48,7 @@ until the removal is complete.
 def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) -> None:
     """Start or restart the period for which an unlinked inode is kept before garbage collection removes it.
 
-    The inode leaves its write lease, under which a mount would change its own copy of it: the period runs on the
-    partition's clock, which a mount cannot read. `opened_by` has sessions that are known to have the file open.
+    `opened_by` has sessions that are known to have the file open.
     """
     if inode.last_open_time == REMOVING:
         return
@@ -57,6 +56,8 @@ def retain(partition: Partition, inode: Inode, opened_by: Iterable[int] = ()) ->
     _dequeue(partition, inode)
     # The time 0 would mean that the inode has never been queued.
     inode.last_open_time = max(1, partition.state.clock)
+    # Take the inode out of its write lease. A mount must not change its own copy of it any more, because it cannot read
+    # the partition's clock, on which the period runs.
     inode.lease = 0
     _enqueue(partition, inode, openers.union(opened_by))
     partition.mark_changed(inode)
