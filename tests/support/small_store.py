@@ -18,7 +18,7 @@ from curve_storage.units import BLOCK_SIZE
 from tests.support.memory_blocks import MemoryBlocks
 
 B = BLOCK_SIZE
-SMALL = Layout(stripe=256, index=24, head=64, lap=24, chunk=8)
+SMALL = Layout(stripe=256, index=24, head=64, lap_blocks=24, chunk=8)
 STRIPE = SMALL.stripe * B
 
 
@@ -60,7 +60,7 @@ def check_space(store: VolumeObjectStore) -> None:
     free = sql.execute("SELECT start, count FROM free ORDER BY start").fetchall()
     used = [extent for (data,) in sql.execute("SELECT extents FROM objects") for extent in extents.decode(data)]
     owned = sorted(block for start, count in free + used for block in range(start, start + count))
-    assert owned == [block for block in range(store._end) if block >= layout.data(block // layout.stripe)]
+    assert owned == [block for block in range(store._allocator.end) if block >= layout.data(block // layout.stripe)]
     assert all(sum(one) < other[0] for one, other in pairwise(free))
     total, left, _ = store.space()
     assert total - left == B * sum(count for _, count in used)

@@ -11,8 +11,8 @@ from curve_storage.block.chunkserver.ticket_revocations import TicketRevocations
 from curve_storage.fs.objectserver import daemon
 from curve_storage.fs.objectserver.failover import FailoverBackend
 from curve_storage.fs.objectserver.reachability import WatchedVolume
+from curve_storage.fs.objectserver.volume_backend.extent_io import ExtentIO
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
-from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.wire import tickets
 from curve_storage.wire.token import TokenClaims, TokenVerifier
 from tests.simulation.mutations.registry import OBJECTS, mutation
@@ -47,7 +47,7 @@ def puts_are_acknowledged_before_the_journal(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The footer of a deleted object is not erased, so a rebuild brings the object back", OBJECTS, "damaged index")
 def footers_of_deleted_objects_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(VolumeObjectStore, "_erase", lambda self, _: self._pages.sync())
+    patch.setattr(ExtentIO, "erase", lambda self, _: self._pages.sync())
 
 
 @mutation("A ticket is not bound to the mount to which it was issued", OBJECTS, "ticket attacks")

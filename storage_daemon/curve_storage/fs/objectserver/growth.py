@@ -5,9 +5,9 @@ available, and purge the trash early if too little is left. A limit that is too 
 could have restored, so an outage of the MDS does not lower it.
 
     `_max_size`              The configured maximum.
-    `_reachable`             The size that the pool allowed at the last query. The volume is extended only this far.
-    `objects.growth_limit`   The reported limit. It can exceed `_reachable`, because it usually counts offline disks.
-                             It is 0, which means "cannot grow", after the MDS has refused a request.
+    `_reachable_size`        The size that the pool allowed at the last query. The volume is extended only this far.
+    `objects.growth_limit`   The reported limit. It usually counts offline disks too, and can then be larger.
+                             It is _CANNOT_GROW after the MDS has refused a request.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ _EXHAUSTED_BELOW_FREE: Final = 0.05
 _REFRESH_SECONDS: Final = 10.0
 """Seconds between queries for the pool's free space, and between attempts after a failure."""
 _MDS_TIMEOUT: Final = 10.0
+_CANNOT_GROW: Final = 0
 
 log = logs.get("objectserver")
 
@@ -70,7 +71,7 @@ class VolumeGrowth:
         self._cluster = cluster
         self._max_size = max_size // GiB * GiB
         self._refresh_at = 0.0
-        self._reachable = self._max_size
+        self._reachable_size = self._max_size
         self._extensions = metrics.counter(
             "curve_objectserver_extensions_total", "Times this server extended the volume"
         )
@@ -87,31 +88,37 @@ class VolumeGrowth:
         """Extend the volume if it is short of space, and update the store's `growth_limit`. Failures are logged."""
         if volume.size >= self._max_size:
             return
-        mds = self._cluster.mds
         now = self._cluster.clock.monotonic()
         try:
             size = volume.size
             space = await objects.usable_space()
             # Between refreshes, ask the MDS only if the volume should grow and is believed to be able to. After a
-            # refusal, `growth_limit` is 0, so the next attempt waits for the refresh.
-            if now < self._refresh_at and next_size(size, min(self._reachable, objects.growth_limit), space) == size:
-                return
-            self._refresh_at = now + _REFRESH_SECONDS
-            pools = await mds.topology.ListPools(pb.Empty(), timeout=_MDS_TIMEOUT)
-            self._reachable = reachable_size(size, self._max_size, pool, pools)
-            limit = reported_limit(size, self._max_size, pool, pools, space)
-            if (target := next_size(size, self._reachable, space)) > size:
-                request = pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=volume.volume_id), size=target)
-                await mds.namespace.ExtendVolume(request, timeout=_MDS_TIMEOUT)
-                await volume.refresh()
-                self._extensions.inc()
-                log.info("extended the object store volume", volume=volume.path, size=target)
-            # Warn only when the limit has just fallen to the present size.
-            elif limit == size != objects.growth_limit:
-                log.warning("the object store volume cannot grow because its pool is full", volume=volume.path)
-            objects.growth_limit = limit
+            # refusal it is not, so the next attempt waits for the refresh.
+            believed_limit = min(self._reachable_size, objects.growth_limit)
+            if now >= self._refresh_at or next_size(size, believed_limit, space) > size:
+                self._refresh_at = now + _REFRESH_SECONDS
+                await self._refresh_and_extend(volume, size, pool, objects, space)
         except CurveError as error:
-            # Report that the volume cannot grow, unless the error is only an outage. That report can get trash purged.
-            if not isinstance(error, Unavailable | DeadlineExceeded):
-                objects.growth_limit = 0
+            is_outage = isinstance(error, Unavailable | DeadlineExceeded)
+            if not is_outage:
+                objects.growth_limit = _CANNOT_GROW
             log.warning("the object store volume cannot grow; retrying later", volume=volume.path, error=str(error))
+
+    async def _refresh_and_extend(
+        self, volume: BlockVolume, size: int, pool: str, objects: VolumeObjectStore, space: StoreSpace
+    ) -> None:
+        """Calculate the limits from the pool's free space, and extend the volume from `size` if `space` is short."""
+        mds = self._cluster.mds
+        pools = await mds.topology.ListPools(pb.Empty(), timeout=_MDS_TIMEOUT)
+        self._reachable_size = reachable_size(size, self._max_size, pool, pools)
+        growth_limit = reported_limit(size, self._max_size, pool, pools, space)
+        has_just_hit_limit = growth_limit == size and objects.growth_limit != size
+        if (target := next_size(size, self._reachable_size, space)) > size:
+            request = pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=volume.volume_id), size=target)
+            await mds.namespace.ExtendVolume(request, timeout=_MDS_TIMEOUT)
+            await volume.refresh()
+            self._extensions.inc()
+            log.info("extended the object store volume", volume=volume.path, size=target)
+        elif has_just_hit_limit:
+            log.warning("the object store volume cannot grow because its pool is full", volume=volume.path)
+        objects.growth_limit = growth_limit

@@ -113,7 +113,7 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
         await directory.prepare()
         await asyncio.gather(*(work(directory, list(possible)[8 * w : 8 * w + 8]) for w in range(4)))
         await audit(store)
-        assert not store._held
+        assert not store._io._reservations
         await store.close()
         outcomes = []
         for copy, allowed in crashes:
@@ -135,7 +135,7 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
 
 async def test_torn_journal_record_is_not_completed_by_next_writer() -> None:
     """Both writers change the same pages, but with different data in one block."""
-    blocks, _, directory = await made(layout=Layout(stripe=256, index=24, head=64, lap=48, chunk=8))
+    blocks, _, directory = await made(layout=Layout(stripe=256, index=24, head=64, lap_blocks=48, chunk=8))
     await directory.put("first", b"1")
     _, directory = await opened(blocks := blocks.successor())
     await directory.put("torn", b"old")
@@ -156,7 +156,7 @@ async def test_torn_journal_record_is_not_completed_by_next_writer() -> None:
 
 
 async def test_transaction_larger_than_journal_lap_is_durable() -> None:
-    blocks, _, directory = await made(layout=Layout(stripe=256, index=64, head=64, lap=8, chunk=8))
+    blocks, _, directory = await made(layout=Layout(stripe=256, index=64, head=64, lap_blocks=8, chunk=8))
     await directory.put(name := "n" * 10 * B, b"data")
     assert blocks.log[-1][2] > 8 * B
     assert await content((await opened(blocks.successor()))[1]) == {name: b"data"}
@@ -339,7 +339,7 @@ async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.Mo
     monkeypatch.setattr(page_journal, "MAX_CACHED_PAGES", 40)
     chance = random.Random(0)
     blocks = MemoryBlocks(8 * STRIPE, chance)
-    store, directory = await opened(blocks, Layout(stripe=512, index=200, head=64, lap=24, chunk=8))
+    store, directory = await opened(blocks, Layout(stripe=512, index=200, head=64, lap_blocks=24, chunk=8))
     store._database.sql.execute("PRAGMA cache_size = 10")
     await directory.prepare()
 
@@ -472,7 +472,7 @@ async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
     layout = Layout()
     used = store._pages._used
     length = store._pages.count
-    assert 0 < used < layout.lap - 2 and length < 15
+    assert 0 < used < layout.lap_blocks - 2 and length < 15
 
     async def open_without(block: int) -> ObjectStore:
         async def fail(kind: str, offset: int, length: int) -> None:
@@ -483,7 +483,7 @@ async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
         damaged.before = fail
         return (await objects.VolumeObjectStore.open(damaged, "store")).store_for(1)
 
-    for unused in (0, layout.backup, used, used + 1, used + 2, layout.lap, layout.home(15)):
+    for unused in (0, layout.backup, used, used + 1, used + 2, layout.lap_blocks, layout.home(15)):
         assert await content(await open_without(unused)) == stored
     # Acknowledged changes must not vanish silently.
     for needed in (1, 2, used - 1):

@@ -4,9 +4,11 @@ Object data is written to free blocks first, and then recorded in an SQLite inde
 Acknowledged data is never overwritten in place. The layers are, from the top:
 
 - `store` orders the steps of each operation.
+- `allocator` chooses free blocks, and `extent_io` reads, writes and discards them.
 - `index` holds the tables of objects and free space.
 - `database` runs SQLite on pages in memory.
 - `page_journal` makes those pages durable, first in a journal and later at their home addresses.
+- `journal_records` encodes and replays that journal.
 - `device` wraps the volume and its errors.
 
 Every object ends with a `footer` that describes it, so that `repair` can check or rebuild the index. `layout`,

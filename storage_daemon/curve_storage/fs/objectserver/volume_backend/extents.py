@@ -40,19 +40,19 @@ def merge(extents: Iterable[Extent]) -> list[Extent]:
     return merged
 
 
-def subtract(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
-    """Yield the parts of `free`, in its order, that are not in `held`, which must be a result of `merge`."""
+def subtract(free: Iterable[Extent], excluded: list[Extent]) -> Iterator[Extent]:
+    """Yield the parts of `free`, in order, that are not in `excluded`, which must be a result of `merge`."""
     for start, count in free:
         end = start + count
-        # Skip the held extents that end before this one starts.
-        index = bisect_right(held, start, key=end_of)
-        while index < len(held):
-            held_start, held_count = held[index]
-            if held_start >= end:
+        # Skip the excluded extents that end before this one starts.
+        index = bisect_right(excluded, start, key=end_of)
+        while index < len(excluded):
+            excluded_start, excluded_count = excluded[index]
+            if excluded_start >= end:
                 break
-            if held_start > start:
-                yield start, held_start - start
-            start = held_start + held_count
+            if excluded_start > start:
+                yield start, excluded_start - start
+            start = excluded_start + excluded_count
             index += 1
         if start < end:
             yield start, end - start

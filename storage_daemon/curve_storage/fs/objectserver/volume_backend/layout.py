@@ -10,9 +10,8 @@ to date, and is used when the superblock is unreadable. The copies are not updat
 beginning was lost is not blank, and they preserve the key that a rebuild of the index needs.
 
 The *index* is an SQLite database that records where each object is. Its changed pages go to the *journal* first, and to
-their *home* addresses among the index pages later. A *lap* is one pass through the journal: `Layout.lap` is its length,
-and `Superblock.lap` is the ID of the current one. Each object ends with a *footer* that describes it, from which a lost
-index can be rebuilt.
+their *home* addresses among the index pages later. A *lap* is one pass through the journal.
+Each object ends with a *footer* that describes it, from which a lost index can be rebuilt.
 
 By default, a stripe has 1 GiB, of which 32 MiB are index pages.
 """
@@ -44,7 +43,7 @@ class Layout:
     """The number of index pages in each stripe."""
     head: int = 16 * MiB // BLOCK_SIZE
     """The combined size of the superblock, its backup and the journal. The largest transaction must fit."""
-    lap: int = 2 * MiB // BLOCK_SIZE
+    lap_blocks: int = 2 * MiB // BLOCK_SIZE
     """The journal blocks that are used before it starts over, and that are read when the store opens.
 
     Only a single larger transaction uses more.
@@ -106,20 +105,22 @@ class Superblock:
     """The first block of the volume.
 
     Attributes:
-        lap: The 16 random bytes that identify the valid records of the journal.
+        lap_id: The 16 random bytes that identify the valid records of the journal.
         pages: The length of the index before those records are applied.
         key: The key that authenticates the footers of objects.
         rebuilding: Whether a rebuild is in progress, so that the index is incomplete and must not be used.
     """
 
     layout: Layout
-    lap: bytes
+    lap_id: bytes
     pages: int
     key: bytes
     rebuilding: bool = False
 
     def encode(self) -> bytes:
-        body = _SUPERBLOCK.pack(_MAGIC, VERSION, *astuple(self.layout), self.lap, self.pages, self.key, self.rebuilding)
+        body = _SUPERBLOCK.pack(
+            _MAGIC, VERSION, *astuple(self.layout), self.lap_id, self.pages, self.key, self.rebuilding
+        )
         body = body.ljust(BLOCK_SIZE - 4, b"\0")
         return body + crc32c(body).to_bytes(4, "little")
 
@@ -132,7 +133,7 @@ class Superblock:
             NewerVersion: The format is newer than this version supports.
             Corruption: The checksum does not match.
         """
-        magic, version, *regions, lap, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
+        magic, version, *regions, lap_id, pages, key, rebuilding = _SUPERBLOCK.unpack_from(block)
         if magic != _MAGIC:
             raise FailedPrecondition(
                 "the volume is not blank, and does not contain an object store; it was not modified",
@@ -147,4 +148,4 @@ class Superblock:
             )
         if crc32c(block[:-4]) != int.from_bytes(block[-4:], "little"):
             raise Corruption("the superblock is damaged", where=where, todo=REBUILD_HINT)
-        return cls(Layout(*regions), lap, pages, key, rebuilding)
+        return cls(Layout(*regions), lap_id, pages, key, rebuilding)

@@ -1,20 +1,12 @@
 """Keep the pages of the index in memory, and make changes durable through a write-ahead journal.
 
-All changed pages are written together as one journal record, and are copied to their home addresses later. A record
-consists of a header (checksum, lap ID, length of the index, page numbers), the pages, and a trailer block with the lap
-ID. The trailer distinguishes a record with an unreadable header from an unreadable block after the last record. Only
-one record is written at a time, so only the last one can be torn.
-
-A lap is one pass through the journal. When it is full, its pages are written to their home addresses. The superblock
-then gets a new lap ID, which invalidates all earlier records.
+The *index* is the SQLite database that records where each object is on the volume. A *commit* writes all its changed
+pages as one journal record. A *lap* is one pass through the journal. When that is full, its pages are written to their
+*home addresses*, their permanent places on the volume. The *superblock* (block 0) then gets a new lap ID, which
+invalidates all earlier records. The journal is longer than a lap only so that a single large record fits.
 
 A changed page moves through four dictionaries: it is *dirty* until a commit begins, *writing* during the commit,
 *journaled* until the lap ends, and then merely *cached*. Only a cached page may be evicted from memory.
-
-The *index* is the SQLite database that records where each object is on the volume. A page's *home address* is its
-permanent place there. The *superblock* is block 0, and the journal begins at block 1. `layout.lap` is the length of a
-lap in blocks, whereas `superblock.lap` is the lap ID. The journal is longer than a lap only so that a single large
-record fits.
 
 The volume is divided into *stripes*, each of which holds `layout.index` consecutive pages of the index. The superblock
 has a *backup* at `layout.backup`, which is kept up to date and is used if block 0 is unreadable.
@@ -24,18 +16,21 @@ from __future__ import annotations
 
 import asyncio
 import os
-import struct
 from collections import Counter, OrderedDict
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
-from crc32c import crc32c
-
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, Internal, NoSpace
 from curve_storage.fs.objectserver.volume_backend.device import Device
+from curve_storage.fs.objectserver.volume_backend.journal_records import (
+    JOURNAL_START,
+    JournalReplay,
+    encode_record,
+    record_blocks,
+)
 from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout, Superblock
 from curve_storage.units import BLOCK_SIZE
 
@@ -45,7 +40,6 @@ _READ_AHEAD_PAGES: Final = 16
 """The number of adjacent pages that one read loads."""
 _STRIPES_PROBED: Final = 16
 """The number of stripes whose first block is checked before a volume counts as blank."""
-_HEADER: Final = struct.Struct("<I16sQI")
 
 
 class PageJournal:
@@ -101,14 +95,14 @@ class PageJournal:
             backup, _ = await device.read_around_damage(superblock.layout.backup, 1)
             copies_differ = bytes(backup) != block
         if copies_differ:
-            # Make the next change start a new lap, which rewrites both the superblock and its backup.
-            pages._used = max(pages._used, pages.layout.lap)
+            # A new lap rewrites both the superblock and its backup.
+            pages._force_new_lap()
         return pages
 
     @classmethod
     async def begin_rebuild(cls, device: Device, old: Superblock) -> PageJournal:
         """Discard the index. The store cannot be opened until `finish_rebuild` has returned."""
-        superblock = replace(old, lap=os.urandom(16), pages=0, rebuilding=True)
+        superblock = replace(old, lap_id=os.urandom(16), pages=0, rebuilding=True)
         await _write_superblock(device, old.layout, superblock.encode())
         return cls(device, superblock)
 
@@ -118,53 +112,20 @@ class PageJournal:
         await self._begin_lap()
 
     async def _replay(self) -> None:
-        """Load the changed pages from the journal's records into memory, stopping at the first invalid record.
+        """Load the changed pages from the journal's records into memory."""
+        replay = JournalReplay(self._device, self._superblock)
+        await replay.run()
+        self._journaled = replay.pages
+        self.count = self._journaled_count = replay.index_pages
+        self._used = replay.used_blocks
+        # A new record must not overwrite a torn one, because it could be torn too. If the blocks that it did write
+        # matched those that the old one lacks, the old record would become valid, and a later replay would apply it.
+        if replay.is_torn:
+            self._force_new_lap()
 
-        Raises Corruption only if an unreadable block belongs to one of the records.
-        """
-        journal, unreadable = await self._device.read_around_damage(1, self.layout.lap)
-        while (at := self._used * BLOCK_SIZE) < len(journal):
-            if self._used in unreadable:
-                # The next header would be in this unreadable block. If it was one, committed changes are lost, and the
-                # trailer of its record follows with this lap's ID. If the next block is unreadable too, the trailer may
-                # be hidden, so assume the worst. Otherwise the block lies after the last record and is harmless.
-                if self._superblock.lap in bytes(journal[at:]) or self._used + 1 in unreadable:
-                    raise self._damaged_journal()
-                # The first record may be longer than a lap, so look for its trailer in the whole journal.
-                if not self._used:
-                    journal, _ = await self._device.read_around_damage(1, self.layout.journal)
-                    if self._superblock.lap in bytes(journal):
-                        raise self._damaged_journal()
-                return
-            checksum, lap, index_pages, changed_pages = _HEADER.unpack_from(journal, at)
-            # The block is unwritten or is left over from an earlier lap, so the journal ends here.
-            if lap != self._superblock.lap:
-                return
-            pages_start = at + _header_blocks(changed_pages) * BLOCK_SIZE
-            blocks = _record_blocks(changed_pages)
-            # The checksum covers everything between itself and the trailer block.
-            end = at + (blocks - 1) * BLOCK_SIZE
-            # The record is longer than the lap that was read.
-            if end > len(journal):
-                length = min(self._used + blocks, self.layout.journal)
-                journal, unreadable = await self._device.read_around_damage(1, length)
-            if crc32c(journal[at + 4 : end]) != checksum:
-                if unreadable.intersection(range(self._used, self._used + blocks - 1)):
-                    raise self._damaged_journal()
-                # The record was torn by a crash, and so was never acknowledged. Make the next commit start a new lap.
-                # A new record here could be torn too. If the blocks that it did write matched those that the old one
-                # lacks, the old record would become valid, and a later replay would apply it.
-                self._used = self.layout.lap
-                return
-            for n, number in enumerate(struct.unpack_from(f"<{changed_pages}I", journal, at + _HEADER.size)):
-                self._journaled[number] = bytes(
-                    journal[pages_start + n * BLOCK_SIZE : pages_start + (n + 1) * BLOCK_SIZE]
-                )
-            self.count = self._journaled_count = index_pages
-            self._used += blocks
-
-    def _damaged_journal(self) -> Corruption:
-        return Corruption("a record of the index's journal is unreadable", where=self._device.where, todo=REBUILD_HINT)
+    def _force_new_lap(self) -> None:
+        """Treat the journal as full, so that the next commit starts a new lap."""
+        self._used = max(self._used, self.layout.lap_blocks)
 
     def get(self, number: int) -> bytes | None:
         """Return a page of the index from memory, or None if it must first be read with `load`."""
@@ -181,7 +142,7 @@ class PageJournal:
     @property
     def is_backlogged(self) -> bool:
         """Whether so many pages are dirty that further changes should wait for `sync`."""
-        return len(self._dirty) >= self.layout.lap // 4
+        return len(self._dirty) >= self.layout.lap_blocks // 4
 
     async def load(self, number: int) -> None:
         """Read a page of the index and its neighbors from the volume into the cache.
@@ -216,8 +177,9 @@ class PageJournal:
         self._device.check()
         if not self._syncing:
             self._syncing = True
-            # This cancels only the result future, which has no waiter. The task continues.
-            self._device.start(self._sync_loop()).cancel()
+            # Nobody waits for the loop's result. Cancelling that future does not stop the loop.
+            unused_result = self._device.start(self._sync_loop())
+            unused_result.cancel()
         self._waiting.append(waiter := asyncio.get_running_loop().create_future())
         await waiter
 
@@ -255,14 +217,16 @@ class PageJournal:
         self._writing = self._dirty
         self._dirty = {}
         count = self.count
-        blocks = _record_blocks(len(self._writing))
+        blocks = record_blocks(len(self._writing))
         try:
             if blocks > self.layout.journal:
                 raise Internal(f"cannot update the store's index: {blocks} changed blocks do not fit into its journal")
             # A record that exceeds a lap by itself is written at the start of an empty journal.
-            if self._used and self._used + blocks > self.layout.lap:
+            if self._used and self._used + blocks > self.layout.lap_blocks:
                 await self._begin_lap()
-            await self._device.write(1 + self._used, _record(self._superblock.lap, count, self._writing))
+            await self._device.write(
+                JOURNAL_START + self._used, encode_record(self._superblock.lap_id, count, self._writing)
+            )
         except Exception as error:
             self._device.fail(error if isinstance(error, NoSpace) else self._device.unusable(error))
             self._device.check()
@@ -277,7 +241,7 @@ class PageJournal:
         They are invalidated by writing a new random ID (the lap ID) to the superblock, which all later records carry.
         """
         await gather_all([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
-        superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
+        superblock = replace(self._superblock, lap_id=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
         # This also replaces older versions of these pages, which `load` may have read from their home addresses.
         self._add_to_cache(self._journaled)
@@ -303,21 +267,6 @@ async def _write_superblock(device: Device, layout: Layout, block: bytes) -> Non
     await device.write(layout.backup, block)
 
 
-def _header_blocks(changed: int) -> int:
-    return -(-(_HEADER.size + 4 * changed) // BLOCK_SIZE)
-
-
-def _record_blocks(changed: int) -> int:
-    return _header_blocks(changed) + changed + 1
-
-
-def _record(lap: bytes, count: int, pages: dict[int, bytes]) -> bytes:
-    """Encode a journal record. `count` is the length of the index in pages. The checksum replaces the first field."""
-    header = _HEADER.pack(0, lap, count, len(pages)) + struct.pack(f"<{len(pages)}I", *pages)
-    rest = b"".join([header.ljust(_header_blocks(len(pages)) * BLOCK_SIZE, b"\0")[4:], *pages.values()])
-    return crc32c(rest).to_bytes(4, "little") + rest + lap.ljust(BLOCK_SIZE, b"\0")
-
-
 async def _is_blank(device: Device, layout: Layout) -> bool:
     """Return whether the volume has zeros wherever a store or other content would have left a trace."""
     if layout.next_data(0, device.size) is None:
@@ -327,5 +276,5 @@ async def _is_blank(device: Device, layout: Layout) -> bool:
             todo="Extend the volume",
         )
     stripes = range(layout.stripe, device.size, layout.stripe)[:_STRIPES_PROBED]
-    places = [(0, layout.lap), (layout.home(0), 1), (layout.backup, 2), *((start, 1) for start in stripes)]
+    places = [(0, layout.lap_blocks), (layout.home(0), 1), (layout.backup, 2), *((start, 1) for start in stripes)]
     return all(bytes(data) == bytes(len(data)) for data in await gather_all([device.read(*place) for place in places]))

@@ -2,52 +2,41 @@
 
 An *extent* is a run of consecutive blocks, and a *namespace* holds the objects of one file system. The *index* is an
 SQLite database on the same volume, with each object's extents and the free space. A transaction changes it only in
-memory, and `PageJournal.sync` makes that durable. The *footer* at the end of each object describes it, so that a lost
-index can be rebuilt. The volume is put into use one *stripe* at a time, each with room for index pages and for data.
+memory, and `_pages.sync` makes that durable. The *footer* at the end of each object describes it, so that a lost index
+can be rebuilt.
 
 A put writes its data to free blocks first, and then records them in the index, so acknowledged data is never
-overwritten. Some blocks that are free in the index are *held* in memory and not allocated: while they are being
-written or discarded, and until the delete that freed them is durable.
+overwritten. The blocks of a removed object are *erased*, which destroys its footer, before they are used again. While
+blocks are written or erased, they are free in the index, and must be *reserved* so that no other put takes them. No
+other task runs between the end of a transaction and the return to its caller, so it is enough to reserve them before
+the next `await`.
 
 A writer that was fenced without noticing has a stale index, so a reply that is based on the index alone first waits for
-`sync`. That always writes or reads the volume, which fails for a fenced writer.
-
-To *discard* blocks is to make them read as zeros. Only discarding a whole chunk frees its space. The blocks of a
-removed object are discarded before they are used again. That erases its footer, so that a rebuild does not restore the
-object, and lets the chunkservers treat the next write as one to unwritten blocks. It also revokes the object's
-*tickets*, with which clients read its blocks directly from the chunkservers.
-
-The object server tests for two special objects with empty reads before it serves a request. The *marker* identifies the
-file system, and an object whose name ends with RELEASED_SUFFIX says that a mount was *released*, and must be refused.
-
-No other task runs between the end of a transaction and the return to its caller. Blocks that a transaction has chosen
-or freed are therefore safe from other puts, as long as the caller holds them before it next waits.
+`_pages.sync`. That always writes or reads the volume, which fails for a fenced writer.
 """
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 from crc32c import crc32c
 
-from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
+from curve_storage.fs.objectserver.volume_backend.allocator import Allocator
 from curve_storage.fs.objectserver.volume_backend.database import Database
 from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
+from curve_storage.fs.objectserver.volume_backend.extent_io import ExtentIO
 from curve_storage.fs.objectserver.volume_backend.extents import (
     Extent,
     end_of,
     merge,
     slice_extents,
     subtract,
-    whole_chunks,
 )
 from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
@@ -56,16 +45,10 @@ from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectSt
 from curve_storage.units import BLOCK_SIZE, MiB
 from curve_storage.wire.tickets import Ticket
 
-T = TypeVar("T")
 LISTING_PAGE_SIZE: Final = 2000
 """The maximum number of names in one page of a listing."""
 _DELETE_BATCH_SIZE: Final = 128
 """The number of objects that are deleted in one batch, before other operations get to run."""
-_MAX_CONCURRENT_EXTENTS: Final = 32
-"""The maximum number of concurrent I/Os for one object.
-
-An object can have a thousand extents, and that many simultaneous requests would stall the event loop.
-"""
 _MAX_EXTENTS_WITH_TICKETS: Final = 8
 """An object with more extents gets no tickets."""
 _DEFAULT_LAYOUT: Final = Layout()
@@ -88,15 +71,9 @@ class VolumeObjectStore:
         self._layout = pages.layout
         self._database = Database(device, pages)
         self._index = Index(self._database.sql)
-        self._end = 0
-        """The block address up to which the volume has been put into use."""
-        self._free = 0
-        """The number of free blocks below that address, according to the index."""
-        self._held: dict[object, list[Extent]] = {}
-        self._reading: dict[asyncio.Event, list[Extent]] = {}
-        """The extents of each read in progress, with the event that is set when it ends."""
+        self._io = ExtentIO(device, pages)
+        self._allocator = Allocator(device, pages, self._database, self._index, self._io)
         self.growth_limit = 0
-        self._extending = asyncio.Lock()
 
     @classmethod
     async def open(
@@ -147,16 +124,8 @@ class VolumeObjectStore:
             self._index.add_namespace(found.namespace)
             self._index.add(found.namespace, found.name, found.entry)
 
-        end = max(end_of(extent) for extent in found.entry.extents)
-        # Put stripes into use until they contain the object. Each also brings more room for the index, so go on while
-        # that is three quarters full, as `_is_index_full` requires. If no stripe is left, a rebuild may use most of the
-        # last quarter too, because failing would leave the store unusable.
-        while self._end < end or self._pages.count >= self._layout.pages(self._end) * 3 // 4:
-            if not await self._extend():
-                break
-        if self._pages.count >= self._layout.pages(self._end) * 15 // 16:
-            raise self._no_space_error("the rebuilt index does not fit into the volume")
-        await self._change(add)
+        await self._allocator.extend_for_rebuild(max(end_of(extent) for extent in found.entry.extents))
+        await self._allocator.change(add)
 
     async def read_index(self) -> tuple[list[tuple[int, str, IndexEntry]], list[str]]:
         """Return all entries and the inconsistencies in the index. Raises Unavailable if it cannot be read.
@@ -174,25 +143,32 @@ class VolumeObjectStore:
         problems, entries, free = await self._database.run(
             lambda: (index.structural_problems(), index.entries(), index.all_free())
         )
-        owned = sorted(chain(free, *(entry.extents for _, _, entry in entries)))
-        if any(end_of(one) > next_start for one, (next_start, _) in itertools.pairwise(owned)):
+        used = [extent for _, _, entry in entries for extent in entry.extents]
+        return entries, problems + self._find_space_problems(used=used, free=free)
+
+    def _find_space_problems(self, *, used: list[Extent], free: list[Extent]) -> list[str]:
+        """Check that the extents of all objects and the free space cover each data block exactly once."""
+        problems = []
+        end = self._allocator.end
+        extents = sorted(chain(free, used))
+        if any(end_of(one) > next_start for one, (next_start, _) in itertools.pairwise(extents)):
             problems.append("some blocks belong to two objects, or to an object and to the free space")
-        if sum(n for _, n in owned) != self._layout.capacity(self._end) or sum(n for _, n in free) != self._free:
+        if _count_blocks(extents) != self._layout.capacity(end) or _count_blocks(free) != self._allocator.free:
             problems.append("objects and free space do not add up to the size of the store")
-        used = merge(extent for _, _, entry in entries for extent in entry.extents)
-        if list(subtract(self._layout.data_regions(self._end), used)) != merge(free):
+        if list(subtract(self._layout.data_regions(end), merge(used))) != merge(free):
             problems.append("the stored free map differs from the one that was rebuilt from the objects")
-        return entries, problems
+        return problems
 
     async def _begin(self) -> None:
         # An index without pages belongs to a blank volume, or to a rebuild that has just begun.
         if not self._pages.count:
             await self._database.change(self._index.create)
             await self._pages.sync()
-        self._end, self._free = await self._database.run(self._index.totals)
-        if self._end > self._device.size:
+        await self._allocator.load_totals()
+        end = self._allocator.end
+        if end > self._device.size:
             raise Corruption(
-                f"the volume is smaller than the {self._end * BLOCK_SIZE} bytes that the object store already uses",
+                f"the volume is smaller than the {end * BLOCK_SIZE} bytes that the object store already uses",
                 where=self._device.where,
                 todo="Restore its size with `curve volume extend`",
             )
@@ -208,17 +184,12 @@ class VolumeObjectStore:
 
     def space(self) -> StoreSpace:
         """Return the space for objects. Each object and its footer occupy whole allocation units."""
-        size = self._device.size
-        capacity = self._layout.capacity
-        held = sum(count for _, count in self._all_held())
-        free = max(0, capacity(size) - capacity(self._end) + self._free - held)
-        limit = capacity(max(size, self.growth_limit // BLOCK_SIZE))
-        return StoreSpace(capacity(size) * BLOCK_SIZE, free * BLOCK_SIZE, limit * BLOCK_SIZE)
+        return self._allocator.space(self.growth_limit)
 
     async def usable_space(self) -> StoreSpace:
         """Return `space`, but with no free bytes if the index cannot take another object."""
-        index_full = await self._database.run(self._is_index_full)
-        if index_full and self._layout.next_data(self._end, self._device.size) is None:
+        index_full = await self._database.run(self._allocator.is_index_full)
+        if index_full and self._layout.next_data(self._allocator.end, self._device.size) is None:
             return self.space()._replace(free=0)
         return self.space()
 
@@ -230,87 +201,119 @@ class VolumeObjectStore:
     # ---- Operations, each of which runs through Device.start
 
     async def _prepare(self, namespace: int) -> None:
-        await self._change(partial(self._index.add_namespace, namespace))
+        await self._allocator.change(partial(self._index.add_namespace, namespace))
         await self._pages.sync()
 
     async def _put(self, namespace: int, name: str, data: bytes | memoryview) -> None:
         """Write an object to free blocks, record it in the index, and erase the object that it replaces."""
         try:
-            extents = await self._allocate(name, len(data))
-            with self._holding(extents):
+            extents = await self._allocator.allocate(name, len(data))
+            with self._io.reserving(extents):
                 entry = IndexEntry(len(data), crc32c(data), extents)
-                # If a rebuild finds two footers that claim the same block, the one with the higher `order` wins.
-                order = (self._epoch, next(self._serials))
-                # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
-                view = memoryview(data)
-                split = len(data) // MiB * MiB
-                tail = footer.append(self._pages.key, view[split:], footer.Footer(namespace, name, order, entry))
-                await self._write(extents, view[:split], memoryview(tail))
-                try:
-                    replaced = await self._retry_with_more_space(
-                        partial(self._change, partial(self._replace, namespace, name, entry))
-                    )
-                except NoSpace:
-                    # The index is full. The object and its footer were written, and a rebuild must not find them.
-                    await self._erase(extents)
-                    raise
+                await self._write_with_footer(namespace, name, entry, data)
+                replaced_extents = await self._record_or_erase(namespace, name, entry)
         except NoSpace:
-            with suppress(NotFound, Corruption):
-                # A retry of a put that already succeeded needs no space. The extra byte reveals a longer object.
-                if await self._get(namespace, name, 0, len(data) + 1) == data:
-                    return await self._pages.sync()
+            # A retry of a put that has already succeeded needs no space.
+            if await self._is_stored(namespace, name, data):
+                return await self._pages.sync()
             raise
-        # None means that the namespace is missing, so the new blocks are the unused ones. This also syncs the index.
-        await self._erase(extents if replaced is None else replaced)
-        if replaced is None:
+        if replaced_extents is None:
+            await self._io.erase(extents)
             raise self._missing_namespace_error(namespace)
+        # This also makes the index durable, even if nothing was replaced.
+        await self._io.erase(replaced_extents)
+
+    async def _write_with_footer(self, namespace: int, name: str, entry: IndexEntry, data: bytes | memoryview) -> None:
+        # If a rebuild finds two footers that claim the same block, the one with the higher `order` wins.
+        order = (self._epoch, next(self._serials))
+        # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
+        view = memoryview(data)
+        split = len(data) // MiB * MiB
+        tail = footer.append(self._pages.key, view[split:], footer.Footer(namespace, name, order, entry))
+        await self._io.write(entry.extents, view[:split], memoryview(tail))
+
+    async def _record_or_erase(self, namespace: int, name: str, entry: IndexEntry) -> list[Extent] | None:
+        """Add a written object to the index. Return the extents that it replaces, or None if the namespace is missing.
+
+        If the index is full, erase the object, so that a rebuild does not find it, and raise NoSpace.
+        """
+
+        def insert() -> list[Extent] | None:
+            if not self._index.has_namespace(namespace):
+                return None
+            if self._allocator.is_index_full():
+                what = "the store's index is full because it holds too many small objects"
+                raise self._allocator.no_space_error(what)
+            replaced_extents = self._index.remove(namespace, name)
+            self._index.add(namespace, name, entry)
+            return replaced_extents
+
+        try:
+            return await self._allocator.retry_with_more_space(lambda: self._allocator.change(insert))
+        except NoSpace:
+            await self._io.erase(entry.extents)
+            raise
+
+    async def _is_stored(self, namespace: int, name: str, data: bytes | memoryview) -> bool:
+        try:
+            # The extra byte reveals a longer object.
+            return await self._get(namespace, name, 0, len(data) + 1) == data
+        except (NotFound, Corruption):
+            return False
 
     async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes | memoryview:
         entry, namespace_exists = await self._database.run(partial(self._find, namespace, name))
+        if not namespace_exists:
+            await self._pages.sync()
+            raise self._missing_namespace_error(namespace)
+        # Before each request, the object server makes two empty reads: the object that marks the client's mount as
+        # released must be missing, and the *marker* that identifies the file system must exist. These expected answers
+        # skip `sync`, which would add a round trip, because the request itself detects fencing.
         if entry is None:
-            # A fenced writer's index may lack the object, so `sync` must confirm the answer. The exception is the empty
-            # read that tests whether a mount was released. It precedes every request, and the request itself detects
-            # fencing, so waiting here too would add a round trip to each.
-            if length or not namespace_exists or not name.endswith(RELEASED_SUFFIX):
+            is_release_check = not length and name.endswith(RELEASED_SUFFIX)
+            if not is_release_check:
                 await self._pages.sync()
-            if not namespace_exists:
-                raise self._missing_namespace_error(namespace)
             raise NotFound("there is no such object", where=self._where(namespace, name))
         end = min(entry.size, offset + length)
         if end <= offset:
-            # Skip the fencing check for an empty read of the marker object. It precedes another call, which detects
-            # fencing itself.
-            if name != MARKER_NAME or length:
+            is_marker_check = not length and name == MARKER_NAME
+            if not is_marker_check:
                 await self._pages.sync()
             return b""
-        first, within = divmod(offset, BLOCK_SIZE)
-        extents = slice_extents(entry.extents, first, -(-end // BLOCK_SIZE) - first)
         try:
-            with self._reading_from(extents):
-                parts: list[memoryview] = []
-                for at in range(0, len(extents), _MAX_CONCURRENT_EXTENTS):
-                    parts += await gather_all(
-                        [self._device.read(*extent) for extent in extents[at : at + _MAX_CONCURRENT_EXTENTS]]
-                    )
-            blocks = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
-            data = copy_if_small(blocks[within : within + end - offset])
-            # The checksum covers the whole object, so only a complete read is verified. Before reporting damage, rule
-            # out that this writer was fenced and another one has reused the blocks.
-            if len(data) == entry.size and crc32c(data) != entry.checksum:
-                await self._pages.sync()
-                raise Corruption(
-                    "an object is corrupt: its checksum does not match",
-                    where=self._where(namespace, name),
-                    todo="Replace the files that `curve fs fsck --data` lists",
-                )
+            return await self._read_range(namespace, name, entry, offset, end)
         except Corruption as error:
-            # Without its marker object, the file system's whole store is unusable, not just one object.
+            # Without its marker, the file system's whole store is unusable, not just one object.
             if name == MARKER_NAME:
                 raise self._device.unusable(error) from error
             raise
+
+    async def _read_range(
+        self, namespace: int, name: str, entry: IndexEntry, start: int, end: int
+    ) -> bytes | memoryview:
+        """Return the bytes between two offsets of an object. Raises Corruption."""
+        first_block, within = divmod(start, BLOCK_SIZE)
+        end_block = -(-end // BLOCK_SIZE)
+        blocks = await self._io.read(slice_extents(entry.extents, first_block, end_block - first_block))
+        data = copy_if_small(blocks[within : within + end - start])
+        # The checksum covers the whole object, so only a complete read is verified.
+        if len(data) == entry.size and crc32c(data) != entry.checksum:
+            # Rule out that this writer was fenced and another one has reused the blocks.
+            await self._pages.sync()
+            raise Corruption(
+                "an object is corrupt: its checksum does not match",
+                where=self._where(namespace, name),
+                todo="Replace the files that `curve fs fsck --data` lists",
+            )
         return data
 
+    def _find(self, namespace: int, name: str) -> tuple[IndexEntry | None, bool]:
+        """Return the object's entry or None, and whether its namespace exists."""
+        entry = self._index.find(namespace, name)
+        return entry, entry is not None or self._index.has_namespace(namespace)
+
     async def _issue_tickets(self, namespace: int, names: list[str], expires: float) -> list[list[tuple[str, Ticket]]]:
+        """Return the signed permissions with which a client reads these objects directly from the chunkservers."""
         entries = await self._database.run(lambda: [self._index.find(namespace, name) for name in names])
         # Do not await from here on: only a discard that begins after a ticket was issued revokes it. If this writer has
         # been fenced, the chunkservers refuse its tickets.
@@ -333,19 +336,19 @@ class VolumeObjectStore:
         if not await self._database.run(partial(self._index.has_namespace, namespace)):
             await self._pages.sync()
             raise self._missing_namespace_error(namespace)
-        # Run once even without names, because `_erase` then confirms that this writer has not been fenced.
+        # Run once even without names, because `erase` then confirms that this writer has not been fenced.
         for at in range(0, len(names) or 1, _DELETE_BATCH_SIZE):
             freed: list[Extent] = []
-            # The hold refers to the list itself, so it covers each extent as soon as that is appended.
-            with self._holding(freed):
+            # The reservation refers to the list itself, so it covers each extent as soon as that is appended.
+            with self._io.reserving(freed):
                 try:
                     for name in names[at : at + _DELETE_BATCH_SIZE]:
-                        freed += await self._change(partial(self._index.remove, namespace, name))
+                        freed += await self._allocator.change(partial(self._index.remove, namespace, name))
                 finally:
-                    await self._erase(freed)
+                    await self._io.erase(freed)
             # The objects are deleted even if the discard fails.
             with suppress(CurveError):
-                await self._discard_free_chunks(freed)
+                await self._allocator.discard_free_chunks(freed)
 
     async def _listing(self, namespace: int, after: str) -> list[tuple[str, int]]:
         names, namespace_exists = await self._database.run(
@@ -363,7 +366,7 @@ class VolumeObjectStore:
                 self._index.remove_namespace(namespace)
             return names
 
-        while names := await self._change(next_batch):
+        while names := await self._allocator.change(next_batch):
             try:
                 await self._delete(namespace, names)
             except Unavailable:
@@ -372,175 +375,10 @@ class VolumeObjectStore:
                     raise
         await self._pages.sync()
 
-    # ---- Transactions
-
-    async def _change(self, work: Callable[[], T]) -> T:
-        """Run a transaction that modifies the index, and refresh the totals that are kept in memory."""
-        result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
-        return result
-
-    def _is_index_full(self) -> bool:
-        # Reserve the last quarter of the index for deletes, each of which may add rows of free space.
-        allowed = self._layout.pages(self._end) * 3 // 4
-        # The first test only avoids the query for SQLite's unused pages in the usual case.
-        return self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed
-
-    def _find(self, namespace: int, name: str) -> tuple[IndexEntry | None, bool]:
-        """Return the object's entry or None, and whether its namespace exists."""
-        entry = self._index.find(namespace, name)
-        return entry, entry is not None or self._index.has_namespace(namespace)
-
-    def _choose_extents(self, name: str, size: int, *, contiguous: bool) -> list[Extent]:
-        """Choose free extents for an object.
-
-        This iterates, because more extents can make the footer need another block.
-        """
-        extents: list[Extent] = []
-        count = 0
-        find = self._index.best_fit if contiguous else self._index.longest_free
-        while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
-            count = -(-needed // self._layout.unit) * self._layout.unit
-            extents = find(count, self._all_held())
-            if sum(length for _, length in extents) < count:
-                raise self._no_space_error("the store is full")
-        return extents
-
-    def _replace(self, namespace: int, name: str, entry: IndexEntry) -> list[Extent] | None:
-        """Insert an object and return the extents of the one that it replaced, or None if the namespace is missing."""
-        if not self._index.has_namespace(namespace):
-            return None
-        if self._is_index_full():
-            raise self._no_space_error("the store's index is full because it holds too many small objects")
-        replaced = self._index.remove(namespace, name)
-        self._index.add(namespace, name, entry)
-        return replaced
-
-    # ---- Space management
-
-    async def _allocate(self, name: str, size: int) -> list[Extent]:
-        """Choose the blocks of an object, which the caller must hold at once.
-
-        Each extent costs a request to a chunkserver, so an object is split only if the whole volume has no gap for it.
-        """
-        choose = partial(self._choose_extents, name, size)
-        try:
-            return await self._retry_with_more_space(partial(self._database.run, partial(choose, contiguous=True)))
-        except NoSpace:
-            return await self._database.run(partial(choose, contiguous=False))
-
-    async def _retry_with_more_space(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Run `attempt`, putting more of the volume into use for as long as it raises NoSpace."""
-        while True:
-            end = self._end
-            try:
-                return await attempt()
-            except NoSpace:
-                async with self._extending:
-                    # Another operation may have extended the space in the meantime.
-                    if self._end == end and not await self._extend():
-                        raise
-
-    async def _extend(self) -> bool:
-        """Put the next data region of the volume into use. Return False if there is none."""
-        end = self._end
-        extent = self._layout.next_data(end, self._device.size)
-        if extent is None:
-            return False
-        # A new stripe needs its copy of the superblock. Stripe 0 has the original, and a stripe that was partly used
-        # before the volume grew has its copy already.
-        if end and end % self._layout.stripe == 0:
-            await self._pages.begin_stripe(end // self._layout.stripe)
-        await self._change(partial(self._index.extend, extent))
-        return True
-
-    @contextmanager
-    def _holding(self, extents: list[Extent]) -> Iterator[None]:
-        """Keep these extents from being allocated for the duration of the context."""
-        self._held[key := object()] = extents
-        try:
-            yield
-        finally:
-            del self._held[key]
-
-    @contextmanager
-    def _reading_from(self, extents: list[Extent]) -> Iterator[None]:
-        """Keep these extents of an object from being erased for the duration of the context."""
-        self._reading[ended := asyncio.Event()] = extents
-        try:
-            yield
-        finally:
-            del self._reading[ended]
-            ended.set()
-
-    def _all_held(self) -> list[Extent]:
-        return merge(chain.from_iterable(self._held.values()))
-
-    async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
-        """Run writes or discards of these extents. If one fails, the extents are never allocated again."""
-        try:
-            await gather_all(operations)
-        except BaseException:
-            # Hold these blocks permanently: the failed write may still be applied until the next writer fences this
-            # one.
-            self._held[object()] = extents
-            raise
-
-    async def _write(self, extents: list[Extent], *buffers: memoryview) -> None:
-        """Write the concatenation of the buffers, each of which consists of whole blocks, to the extents."""
-        parts: list[tuple[int, memoryview]] = []
-        written = 0
-        for data in buffers:
-            for start, count in slice_extents(extents, written, len(data) // BLOCK_SIZE):
-                parts.append((start, data[: count * BLOCK_SIZE]))
-                data = data[count * BLOCK_SIZE :]
-                written += count
-        for at in range(0, len(parts), _MAX_CONCURRENT_EXTENTS):
-            await self._overwrite(
-                extents, [self._device.write(*part) for part in parts[at : at + _MAX_CONCURRENT_EXTENTS]]
-            )
-
-    async def _erase(self, extents: list[Extent]) -> None:
-        """Make the index durable, then discard these extents, which have just become free, and allow their reuse.
-
-        If a discard fails, the extents stay held until the store is opened again, and no error is raised. At worst, a
-        rebuild of the index then restores an object that no file refers to.
-        """
-        if not extents:
-            return await self._pages.sync()
-        extents = merge(extents)
-        key = object()
-        self._held[key] = extents
-        await self._pages.sync()
-        # Wait for the reads that overlap these extents, because a discard would turn their data into zeros.
-        for ended, reading in list(self._reading.items()):
-            if list(subtract(reading, extents)) != reading:
-                await ended.wait()
-        with suppress(CurveError):
-            for at in range(0, len(extents), _MAX_CONCURRENT_EXTENTS):
-                await gather_all([self._device.discard(*each) for each in extents[at : at + _MAX_CONCURRENT_EXTENTS]])
-            del self._held[key]
-
-    async def _discard_free_chunks(self, freed: list[Extent]) -> None:
-        """Discard the chunks that became entirely free with these extents, returning their space to the cluster."""
-
-        def unused() -> list[Extent]:
-            runs = ((self._index.free_run(extent[0]), extent) for extent in freed)
-            chunks = {chunk for run, extent in runs for chunk in whole_chunks(run, extent, self._layout.chunk)}
-            # Leave out a chunk that has any held block, because a put may be writing there.
-            return sorted(chunks.intersection(subtract(sorted(chunks), self._all_held())))
-
-        chunks = await self._database.run(unused)
-        with self._holding(chunks):
-            await self._overwrite(chunks, [self._device.discard(*chunk) for chunk in chunks])
-
     # ---- Errors
 
     def _where(self, namespace: int, name: str = "") -> str:
         return f"{self._device.where}/{namespace}/{name}".rstrip("/")
-
-    def _no_space_error(self, what: str) -> NoSpace:
-        todo = "Extend its volume (on Kubernetes: raise objectServer.maxSize), or delete files"
-        return NoSpace(what, where=self._device.where, todo=todo)
 
     def _missing_namespace_error(self, namespace: int) -> Unavailable:
         return Unavailable(
@@ -548,6 +386,10 @@ class VolumeObjectStore:
             where=self._where(namespace),
             todo="Check that this is the volume on which the file system was created",
         )
+
+
+def _count_blocks(extents: list[Extent]) -> int:
+    return sum(count for _, count in extents)
 
 
 class _Namespace:
