@@ -44,8 +44,8 @@ HOT = {
     "fs.client.data": "extents reader slice_ranges staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",
-    "fs.client.write_behind": "acquisition client entry_fetching lease lease_policy lease_table leased_inodes"
-    " lost_changes recovery removals small_files",
+    "fs.client.write_behind": "acquisition client entry_fetching lease lease_context lease_policy lease_table"
+    " leased_inodes lost_changes recovery removals small_files",
     "fs.metadata": "keys partition queries",
     "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled leases preallocation"
     " slices zeroing",

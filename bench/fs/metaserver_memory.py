@@ -21,7 +21,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from curve_storage.fs.client.write_behind.lease import InoPool
+from curve_storage.fs.client.write_behind.lease_context import InoPool
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.commands import CommandOutcome
 from curve_storage.fs.metaserver import state_machine

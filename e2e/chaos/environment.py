@@ -21,9 +21,9 @@ from grpc.aio import AioRpcError
 from curve_storage.crypto import keyring
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground import Place, Playground, PlaygroundOptions
-from curve_storage.playground.cluster import last_lines
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import ProcessIdentity, identity, is_alive, send
+from curve_storage.playground.readiness import last_lines
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error

@@ -3,8 +3,8 @@
 An object is written once, read in ranges, and eventually deleted. `api` defines that interface, and `location` parses
 the name of a store and opens it. There are three implementations:
 
-- `s3` for S3-compatible servers, with `s3_options`, the congestion control in `transfers` and the upload timeout in
-  `upload_progress`;
+- `s3` for S3-compatible servers, with `s3_options`, `s3_errors`, the congestion control in `transfers` and the upload
+  timeout in `upload_progress`;
 - `directory` for a local or shared directory;
 - `objectserver_client` for Curve's own object server, which speaks `protocol`, with `direct_reader` for reads that
   bypass it.

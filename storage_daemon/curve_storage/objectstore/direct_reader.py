@@ -66,6 +66,49 @@ class DirectData:
         self.checksum_after = checksum_after
 
 
+class _ReadPlan:
+    """The requests with which a range of an object and its margins are read. See `DirectReader.read`.
+
+    Attributes:
+        addresses, metas: The chunkserver and the encoded request for each part of the object that is needed.
+        start, end: The range of the object that the replies contain together.
+    """
+
+    def __init__(self, parts: list[ObjectPart], start: int, end: int, before: int, after: int) -> None:
+        self.addresses: list[str] = []
+        self.metas: list[bytes] = []
+        self.start = start - before
+        self.end = end + after
+        part_start = 0
+        for part in parts:
+            first = max(self.start, part_start)
+            last = min(self.end, part_start + part.length)
+            if first == self.start and last == self.end:
+                # One part has everything, so its chunkserver can send checksums instead of the margins.
+                self._add(part, READ.pack(start - part_start, end - start, before, after))
+                self.start, self.end = start, end
+                break
+            if first < last:
+                self._add(part, READ.pack(first - part_start, last - first, 0, 0))
+            part_start += part.length
+
+    def _add(self, part: ObjectPart, request: bytes) -> None:
+        self.addresses.append(part.address)
+        self.metas.append(request + part.ticket)
+
+    def join(self, replies: list[Reply]) -> DirectData:
+        """Combine the replies to the requests."""
+        if len(replies) == 1:
+            checksum_before, checksum_after = MARGIN_CHECKSUMS.unpack(replies[0].meta)
+            return DirectData(self.start, replies[0].payload, checksum_before, checksum_after)
+        data = SHARED_POOL.take(self.end - self.start)
+        position = 0
+        for reply in replies:
+            data[position : position + len(reply.payload)] = reply.payload
+            position += len(reply.payload)
+        return DirectData(self.start, data, checksum_before=0, checksum_after=0)
+
+
 class _Connection:
     """The channel to one chunkserver. Reads use it once `probe` has returned True.
 
@@ -178,45 +221,23 @@ class DirectReader:
         known = self._tickets.get(name)
         if known is None:
             return None
-        requests: list[tuple[str, bytes]] = []
-        position = 0
-        low = start - before
-        high = end + after
         _, parts = known
-        # `position` is the offset of the current part in the object.
-        for part in parts:
-            first, last = max(low, position), min(high, position + part.length)
-            if first == low and last == high:
-                # One part has everything, so its chunkserver can send checksums instead of the margins.
-                requests.append((part.address, READ.pack(start - position, end - start, before, after) + part.ticket))
-                low, high = start, end
-                break
-            if first < last:
-                requests.append((part.address, READ.pack(first - position, last - first, 0, 0) + part.ticket))
-            position += part.length
+        plan = _ReadPlan(parts, start, end, before, after)
         connections: list[_Connection] = []
-        for address, _ in requests:
+        for address in plan.addresses:
             connection = self._connection(address)
             if not connection.probe.done() and (wait := connection.wait_until - self._loop.time()) > 0:
                 await asyncio.wait([connection.probe], timeout=wait)
             if connection.has_failed or not _has_answered(connection):
                 return None
             connections.append(connection)
-        replies = await self._send(connections, [meta for _, meta in requests])
+        replies = await self._send(connections, plan.metas)
+        if replies is not None and sum([len(reply.payload) for reply in replies]) == plan.end - plan.start:
+            return plan.join(replies)
         # The tickets may be outdated, for example by naming a former leader, so the next read requests new ones.
-        if replies is None or sum([len(reply.payload) for reply in replies]) != high - low:
-            if requests:
-                self.drop_tickets(name)
-            return None
-        if len(replies) == 1:
-            checksum_before, checksum_after = MARGIN_CHECKSUMS.unpack(replies[0].meta)
-            return DirectData(low, replies[0].payload, checksum_before, checksum_after)
-        data = SHARED_POOL.take(high - low)
-        position = 0
-        for reply in replies:
-            data[position : position + len(reply.payload)] = reply.payload
-            position += len(reply.payload)
-        return DirectData(low, data, 0, 0)
+        if plan.addresses:
+            self.drop_tickets(name)
+        return None
 
     async def _send(self, connections: list[_Connection], metas: list[bytes]) -> list[Reply] | None:
         """Send one read over each connection, and return the replies, or None if any of them fails."""

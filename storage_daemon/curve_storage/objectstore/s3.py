@@ -1,8 +1,7 @@
 """An object store in a bucket of S3 or of an S3-compatible server.
 
-It uses the obstore library, which reports the HTTP status and the S3 error code only in the text of its errors. This
-module parses them to tell a full bucket, a refused object and an outage apart. The library's options are fixed for each
-client, so there is one client for each purpose, such as uploads with a CRC.
+It uses the obstore library, whose options are fixed for each client. There is therefore one client for each purpose,
+such as uploads with a CRC.
 
 A *refusal* is an error that may apply to one object for ever, such as AccessDenied. Wrong credentials look the same,
 but are an outage that callers should wait out. To tell the two apart, the store reads the *marker*, the object that
@@ -16,19 +15,28 @@ and finally lengthens the timeout, so that transfers still complete on a slow li
 from __future__ import annotations
 
 import atexit
-import re
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from datetime import timedelta
+from enum import Enum, auto
 from typing import Any, Literal
 
 import obstore
 import obstore.store
 from obstore.exceptions import BaseError
 
-from curve_storage.errors import Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.errors import Corruption, InvalidArgument, NotFound, Unavailable
 from curve_storage.objectstore.api import MARKER_NAME, copy_if_small
+from curve_storage.objectstore.s3_errors import (
+    FULL_CODES,
+    describe,
+    error_code,
+    http_status,
+    is_timeout,
+    may_be_permanent,
+    translating_errors,
+)
 from curve_storage.objectstore.transfers import TransferWindow
 from curve_storage.objectstore.upload_progress import UploadMonitor
 from curve_storage.system.native_threads import wait_for_native_threads
@@ -36,29 +44,6 @@ from curve_storage.units import MiB
 
 atexit.register(wait_for_native_threads)
 
-_MAX_MESSAGE_LENGTH = 400
-"""The maximum number of characters of the library's message that an error quotes."""
-_NO_CREDENTIALS = {
-    "/latest/api/token": "no access key was configured, and this machine's IAM role could not be fetched",
-    "/latest/meta-data/iam/": "no access key was configured, and this machine has no IAM role",
-    "Missing AccessKeyId": "a secret access key was configured without an access key ID",
-    "Missing SecretAccessKey": "an access key ID was configured without a secret access key",
-}
-"""Explanations for missing credentials, by a substring of the library's error.
-
-Without a key, the library queries the cloud's metadata service, so its errors mention that service's URLs.
-"""
-_FULL_CODES = frozenset({"QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded", "InsufficientStorage"})
-_PERMANENT_CODES = frozenset(
-    {
-        "InvalidObjectState",
-        "EntityTooLarge",
-        "KMS.DisabledException",
-        "KMS.NotFoundException",
-        "KMS.KMSInvalidStateException",
-    }
-)
-"""Error codes for which the server has accepted the credentials, and a retry would get the same answer."""
 _DEFAULT_TIMEOUT = 30
 _UPLOAD_UNIT = 4 * MiB
 """The upload size in bytes for whose reply the timeout is meant. A larger upload waits proportionally longer."""
@@ -75,7 +60,7 @@ _MAX_TRACKED_REFUSALS = 4096
 _MIN_CRC_BYTES = MiB
 """The size in bytes from which an upload is protected by a CRC, if possible, instead of the much slower SHA-256."""
 _MAX_FAILED_PROBES = 3
-"""How often a probe (see `_try_upload_with_crc`) may fail with an unexpected error before the CRC is given up.
+"""How often a probe (see `_CrcSupport`) may fail with an unexpected error before the CRC is given up.
 
 The wrong CRC itself may be the cause of such errors, in which case large uploads would otherwise never succeed.
 """
@@ -85,37 +70,19 @@ _CHECKSUM_MISMATCH_CODES = frozenset({"BadDigest", "XAmzContentChecksumMismatch"
 _Purpose = Literal["general", "single_delete", "upload", "upload_with_crc", "upload_with_wrong_crc"]
 
 
-def _status(error: BaseException) -> int:
-    """Return the HTTP status of the server's response, or 0."""
-    match = re.search(r"status code: (\d{3})", str(error))
-    return int(match[1]) if match else 0
+class _CrcSupport(Enum):
+    """What is known of whether the server verifies the CRC of an upload.
 
+    Some servers ignore the CRC, and would store data that was corrupted on its way. The first large upload is therefore
+    a *probe*, with a correct SHA-256 and a wrong CRC. Later ones omit the SHA-256 only if the server has noticed that.
+    """
 
-def _is_timeout(error: BaseException) -> bool:
-    """Return whether an established connection timed out. A connect timeout says nothing about the link's speed."""
-    return "TimedOut" in str(error) and "Connect" not in str(error)
-
-
-def _may_be_permanent(error: BaseException) -> bool:
-    return _error_code(error) in _PERMANENT_CODES or _error_code(error) == "AccessDenied" or _status(error) == 413
-
-
-def _error_code(error: BaseException) -> str:
-    """Return the S3 error code in the server's response, or an empty string."""
-    match = re.search(r"<Code>([\w.]+)</Code>", str(error))
-    return match[1] if match else ""
-
-
-def _describe(error: BaseException) -> str:
-    """Return the library's message, followed by the innermost cause of a transport error."""
-    summary, _, details = str(error).partition("Debug source:")
-    message = " ".join(summary.split())[:_MAX_MESSAGE_LENGTH]
-    if "TimedOut" in details:
-        return f"{message}: the request timed out"
-    if certificate := re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", details):
-        return f"{message}: the server's TLS certificate was rejected ({certificate[1]})"
-    causes = re.findall(r'(?:message|error): "([^"]+)"', details)
-    return f"{message}: {causes[-1][:_MAX_MESSAGE_LENGTH]}" if causes and causes[-1] not in message else message
+    UNTESTED = auto()
+    """The next large upload is a probe."""
+    VERIFIED = auto()
+    """The server has rejected a wrong CRC."""
+    UNUSABLE = auto()
+    """The server ignores or refuses the CRC, or a probe is running. Only the SHA-256 is used."""
 
 
 class S3Store:
@@ -134,15 +101,14 @@ class S3Store:
         self._clients: dict[str, obstore.store.S3Store] = {}
         self._opened_with = dict(options)
         self._bulk_delete = True
-        self._large_uploads: _Purpose = "upload_with_wrong_crc"
-        """The client for the next large upload. See `_try_upload_with_crc`."""
+        self._crc_support = _CrcSupport.UNTESTED
         self._failed_probes = 0
         self._uploads = TransferWindow()
         self._downloads = TransferWindow()
         self._monitor = UploadMonitor()
         self._refused_since: dict[str, float] = {}
         """For each object whose upload is being refused, the monotonic time of the first refusal."""
-        with self._errors():
+        with translating_errors(self.where):
             self._client()
 
     @property
@@ -153,7 +119,7 @@ class S3Store:
         if self._opened_with != self._options:
             self._opened_with = dict(self._options)
             self._clients.clear()
-            self._large_uploads = "upload_with_wrong_crc"
+            self._crc_support = _CrcSupport.UNTESTED
             self._refused_since.clear()
         if purpose not in self._clients:
             self._clients[purpose] = self._open(purpose)
@@ -195,61 +161,51 @@ class S3Store:
                 retry_config={"max_retries": 2, "retry_timeout": timedelta(seconds=10)},
             )
         except ValueError as error:
-            raise Unavailable(f"the S3 options are invalid: {_describe(error)}", where=self.where) from error
+            raise Unavailable(f"the S3 options are invalid: {describe(error)}", where=self.where) from error
 
     async def prepare(self) -> None:
         """Do nothing, because S3 prefixes need not be created."""
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        with self._errors(writing=True):
+        with translating_errors(self.where, writing=True):
             try:
                 if len(data) < _MIN_CRC_BYTES or not await self._try_upload_with_crc(name, data):
                     await self._upload("upload", name, data)
             except BaseError as error:
                 # An error that is raised again here becomes Unavailable or NoSpace. That is always so for the marker,
                 # because its refusal concerns the whole store.
-                if name == MARKER_NAME or not _may_be_permanent(error) or not await self._stays_refused(name, error):
+                if name == MARKER_NAME or not may_be_permanent(error) or not await self._stays_refused(name, error):
                     raise
                 raise InvalidArgument(
-                    f"the S3 server refuses to store this object: {_describe(error)}",
+                    f"the S3 server refuses to store this object: {describe(error)}",
                     where=f"{self.where}/{name}",
                     todo="Check the bucket's policy and encryption settings, and the size limit of any proxy",
                 ) from error
         self._refused_since.pop(name, None)
 
     async def _try_upload_with_crc(self, name: str, data: bytes | memoryview) -> bool:
-        """Upload an object with a CRC if the server supports that, and return whether the object was stored.
-
-        Some servers ignore the CRC, and would store data that was corrupted on its way. The first upload therefore has
-        a correct SHA-256 and a wrong CRC. Later uploads omit the SHA-256 only if the server has noticed the mismatch.
-
-        That first upload is the *probe*. `_large_uploads` records the result:
-
-        - "upload_with_wrong_crc": The server is untested, so the next large upload is a probe.
-        - "upload_with_crc": The server has rejected a wrong CRC, so it verifies them.
-        - "upload": The server ignores or refuses the CRC, or a probe is running. Only the SHA-256 is used.
-        """
-        purpose = self._large_uploads
-        if purpose == "upload":
+        """Upload an object with a CRC, or as a probe, and return whether the object was stored."""
+        if self._crc_support is _CrcSupport.UNUSABLE:
             return False
-        if purpose == "upload_with_wrong_crc":
-            # Concurrent uploads must not probe too. The value also stays if the server ignores the wrong CRC.
-            self._large_uploads = "upload"
+        is_probe = self._crc_support is _CrcSupport.UNTESTED
+        if is_probe:
+            # Concurrent uploads must not probe too. This is also the result if the server ignores the wrong CRC.
+            self._crc_support = _CrcSupport.UNUSABLE
         try:
-            await self._upload(purpose, name, data)
+            await self._upload("upload_with_wrong_crc" if is_probe else "upload_with_crc", name, data)
         except BaseException as error:
-            if _error_code(error) in _CHECKSUM_MISMATCH_CODES:
-                self._large_uploads = "upload_with_crc"
-            elif _status(error) in (400, 403, 501) and _error_code(error) not in _FULL_CODES:
-                # The server may not know this CRC, or a bucket policy may require signed payloads.
-                self._large_uploads = "upload"
-            else:
-                if purpose == "upload_with_wrong_crc":
-                    self._failed_probes += 1
-                    if self._failed_probes < _MAX_FAILED_PROBES:
-                        self._large_uploads = purpose
-                raise
-            return False
+            if error_code(error) in _CHECKSUM_MISMATCH_CODES:
+                self._crc_support = _CrcSupport.VERIFIED
+                return False
+            # The server may not know this CRC, or a bucket policy may require signed payloads.
+            if http_status(error) in (400, 403, 501) and error_code(error) not in FULL_CODES:
+                self._crc_support = _CrcSupport.UNUSABLE
+                return False
+            if is_probe:
+                self._failed_probes += 1
+                if self._failed_probes < _MAX_FAILED_PROBES:
+                    self._crc_support = _CrcSupport.UNTESTED
+            raise
         return True
 
     async def _upload(self, purpose: _Purpose, name: str, data: bytes | memoryview) -> None:
@@ -278,27 +234,27 @@ class S3Store:
 
         That points to bad credentials, which can be replaced, rather than to a problem with one object.
         """
-        if _error_code(error) == "AccessDenied":
+        if error_code(error) == "AccessDenied":
             with suppress(NotFound):
                 await self._get_range(MARKER_NAME, 0, 1)
 
     async def get(self, name: str, offset: int, length: int) -> bytes | memoryview:
-        with self._errors():
+        with translating_errors(self.where):
             try:
                 if length < _MIN_WINDOWED_BYTES:
                     return await self._get_range(name, offset, length)
                 return await self._downloads.run(lambda _: self._get_range(name, offset, length), self._timeout)
             except BaseError as error:
-                if not _may_be_permanent(error):
+                if not may_be_permanent(error):
                     raise
                 await self._check_credentials(error)
             try:  # Access may have been restored between the two requests.
                 return await self._get_range(name, offset, length)
             except BaseError as error:
-                if not _may_be_permanent(error):
+                if not may_be_permanent(error):
                     raise
                 raise Corruption(
-                    f"the S3 server refuses to read this object ({_error_code(error)})",
+                    f"the S3 server refuses to read this object ({error_code(error)})",
                     where=f"{self.where}/{name}",
                     todo="Check the object's storage class, encryption key and access policy",
                 ) from error
@@ -313,14 +269,14 @@ class S3Store:
             raise NotFound("there is no such object", where=f"{self.where}/{name}") from None
         except BaseError as error:
             # The object ends before `offset`.
-            if _status(error) == 416:
+            if http_status(error) == 416:
                 return b""
-            if _is_timeout(error):
-                raise TimeoutError(_describe(error)) from error
+            if is_timeout(error):
+                raise TimeoutError(describe(error)) from error
             raise
 
     async def delete(self, names: list[str]) -> None:
-        with self._errors():
+        with translating_errors(self.where):
             await self._delete(names)
 
     async def _delete(self, names: list[str]) -> None:
@@ -330,7 +286,7 @@ class S3Store:
                 return
             except (BaseError, FileNotFoundError) as error:
                 # Servers that lack or forbid bulk deletion answer with one of these. Try the objects one by one.
-                if _status(error) not in (400, 403, 404, 405, 501):
+                if http_status(error) not in (400, 403, 404, 405, 501):
                     raise
         client = self._client("single_delete")
         for name in names:
@@ -342,7 +298,7 @@ class S3Store:
         self._bulk_delete = False  # The server refuses DeleteObjects, but accepts DeleteObject.
 
     async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
-        with self._errors():
+        with translating_errors(self.where):
             async for found in obstore.list(self._client(), directory or None, offset=after or None, chunk_size=1000):
                 return [(each["path"], each["size"]) for each in found]
         return []
@@ -351,41 +307,6 @@ class S3Store:
         """Return None, because the S3 API does not report a bucket's capacity."""
 
     async def clear(self) -> None:
-        with self._errors():
+        with translating_errors(self.where):
             async for found in obstore.list(self._client(), chunk_size=1000):
                 await self._delete([each["path"] for each in found])
-
-    @contextmanager
-    def _errors(self, *, writing: bool = False) -> Iterator[None]:
-        """Translate errors of the library to NoSpace or Unavailable, with a remedy."""
-        try:
-            yield
-        except (BaseError, OSError) as error:
-            description = _describe(error)
-            code = _error_code(error)
-            if writing and (code in _FULL_CODES or _status(error) == 507):
-                raise NoSpace(
-                    f"the bucket is full ({code or 'HTTP 507'})",
-                    where=self.where,
-                    todo="Delete files, or raise the quota of the bucket",
-                ) from error
-            if isinstance(error, TimeoutError):
-                raise Unavailable(
-                    f"the store cannot be used: {description}",
-                    where=self.where,
-                    todo="Check that this machine reaches the server, and the speed of the link",
-                ) from error
-            if missing_credentials := next(
-                (why for words, why in _NO_CREDENTIALS.items() if words in description), None
-            ):
-                raise Unavailable(
-                    f"there are no credentials for the store: {missing_credentials}",
-                    where=self.where,
-                    todo="Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for a CurveFilesystem, name a Secret with "
-                    "them in spec.s3.secretRef",
-                ) from error
-            raise Unavailable(
-                f"the store cannot be used: {description}",
-                where=self.where,
-                todo="Check endpoint, bucket and credentials, and that this machine reaches the server",
-            ) from error

@@ -3,7 +3,7 @@
 All of a playground's configuration, data and logs are stored in one directory. `cluster.Playground` starts and stops
 it. `layout` derives the ports, configuration files and command lines from the `state` file, and `processes` starts and
 identifies the daemons. `detach` and `cleanup` remove devices and mounts at shutdown. `certificate` issues the TLS
-certificate. `demo` is the guided first run of `make demo`.
+certificate. `readiness` waits for a healthy cluster. `demo` is the guided first run of `make demo`.
 
 Starting and stopping are idempotent and work after any crash. A playground touches only processes, devices and mounts
 that it can identify as its own.

@@ -16,15 +16,13 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.aio.tasks import gather_all
-from curve_storage.client.backups import BackupClient
 from curve_storage.crypto import keyring
-from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
-from curve_storage.model.pool_names import DEFAULT_META_POOL, DEFAULT_POOL
+from curve_storage.errors import FailedPrecondition, InvalidArgument, NoSpace, NotFound
 from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
 from curve_storage.playground.certificate import issue_certificate
@@ -32,7 +30,6 @@ from curve_storage.playground.detach import detach_all
 from curve_storage.playground.layout import (
     DEFAULT_DISK_SIZE,
     PlaygroundLayout,
-    Program,
     choose_ports,
     find_etcd,
     kind_of,
@@ -50,14 +47,12 @@ from curve_storage.playground.processes import (
     terminate,
     usage,
 )
-from curve_storage.proto import mds_pb2, volumehost_pb2
+from curve_storage.playground.readiness import StartupWaiter
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.rpc.volumehost_client import volume_host_stub
 from curve_storage.startup.programs import check_server_extra
 from curve_storage.startup.tls_mode import TlsMode, write_mode
 from curve_storage.units import GiB, format_size
 
-POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
 _OWN_NAME = re.compile(
@@ -130,8 +125,6 @@ class Playground:
         self.directory = directory.absolute()
         self.environment = dict(environment or {})
         self._progress = progress
-        # The processes that the current `up` has started.
-        self._started: set[str] = set()
 
     # ---- Inspection
 
@@ -141,26 +134,26 @@ class Playground:
 
     def layout(self) -> PlaygroundLayout:
         """Load the playground's layout, or raise NotFound if the directory has no playground."""
-        known = state.load(self.directory)
-        if known is None:
+        stored = state.load(self.directory)
+        if stored is None:
             raise NotFound(
                 "there is no playground", where=str(self.directory), todo="Start one with `curve playground up`"
             )
-        return PlaygroundLayout(self.directory, known)
+        return PlaygroundLayout(self.directory, stored)
 
     def status(self) -> list[ProcessStatus]:
         layout = self.layout()
         found = []
         for name in process_names(layout.state):
-            known = layout.state.identity(name)
-            running = is_alive(known)
+            process = layout.state.identity(name)
+            running = is_alive(process)
             ports = {k.partition(".")[2]: v for k, v in layout.state.ports.items() if k.partition(".")[0] == name}
             found.append(
                 ProcessStatus(
                     name,
-                    known.pid if known is not None and running else 0,
+                    process.pid if process is not None and running else 0,
                     running,
-                    usage(known.pid) if known is not None and running else None,
+                    usage(process.pid) if process is not None and running else None,
                     ports,
                     layout.logs / f"{name}.log",
                 )
@@ -169,14 +162,16 @@ class Playground:
 
     def identity(self, name: str) -> ProcessIdentity | None:
         """Return the identity of the named process if it is running, or None."""
-        known = self.layout().state.identity(name)
-        return known if is_alive(known) else None
+        process = self.layout().state.identity(name)
+        return process if is_alive(process) else None
 
     def processes(self) -> list[ProcessIdentity]:
         """Return all running processes of this playground, including the data processes of volumes and mounts."""
         layout = self.layout()
-        found = {known for name in layout.state.processes if (known := layout.state.identity(name)) and is_alive(known)}
-        return sorted(found | set(find_marked(layout.state.mark)), key=lambda known: known.pid)
+        found = {
+            process for name in layout.state.processes if (process := layout.state.identity(name)) and is_alive(process)
+        }
+        return sorted(found | set(find_marked(layout.state.mark)), key=lambda process: process.pid)
 
     # ---- Startup
 
@@ -209,22 +204,21 @@ class Playground:
         with state.exclusive(self.directory):
             layout = self._prepare(options)
             began = time.time()
-            self._started = set(self.start_missing(layout))
-            deadline = time.monotonic() + timeout
+            started = self.start_missing(layout)
+            wait = StartupWaiter(layout, started, timeout, start_missing=self.start_missing, progress=self._progress)
             client = MdsClient(layout.mds_addresses, tls=layout.tls, deadline=2.0)
             try:
-                await self._wait_for_mds(layout, client, deadline)
+                await wait.for_mds(client)
                 # A new pool waits for one or two heartbeats, so the two kinds of pool wait at the same time.
                 # If both fail, the error of the block pools is raised, because it is the cause.
-                pools = [self._wait_for_pool, self._wait_for_meta_pool]
-                await gather_all([wait(layout, client, deadline) for wait in pools])
-                await self._wait_for_health(layout, client, deadline, began)
+                await gather_all([wait.for_block_pools(client), wait.for_meta_pool(client)])
+                await wait.for_health(client, began)
                 if layout.state.snapshotclone:
-                    await self._wait_for_snapshotclone(layout, client, deadline)
+                    await wait.for_snapshotclone(client)
             finally:
                 await client.close()
             if layout.state.volumehost:
-                await self._wait_for_volumehost(layout, deadline)
+                await wait.for_volumehost()
             layout.client_file.write_text((self.directory / "config" / "client.yaml").read_text())
             return layout
 
@@ -240,7 +234,7 @@ class Playground:
         for program in layout.programs().values():
             if program.name in leave or is_alive(layout.state.identity(program.name)):
                 continue
-            running_copy = next((known for known in unrecorded if command_line(known.pid) == program.argv), None)
+            running_copy = next((process for process in unrecorded if command_line(process.pid) == program.argv), None)
             # An earlier `up` was interrupted after starting this process but before recording it.
             if running_copy is not None:
                 layout.state.processes[program.name] = (running_copy.pid, running_copy.started)
@@ -249,8 +243,8 @@ class Playground:
             if program.name == "keeper":
                 self._clean_dead_mounts(layout)
             self._progress(f"starting {program.name}")
-            known = spawn(program.argv, program.log, environment, program.namespace)
-            layout.state.processes[program.name] = (known.pid, known.started)
+            process = spawn(program.argv, program.log, environment, program.namespace)
+            layout.state.processes[program.name] = (process.pid, process.started)
             state.save(self.directory, layout.state)
             started.append(program.name)
         state.save(self.directory, layout.state)
@@ -258,13 +252,13 @@ class Playground:
 
     def _load_or_create_state(self, options: PlaygroundOptions) -> state.PlaygroundState:
         """Return the state of a new playground, or the stored one with those options applied that may change."""
-        known = state.load(self.directory)
-        if known is None:
+        settings = state.load(self.directory)
+        if settings is None:
             count = 3 if options.chunkservers is None else options.chunkservers
             size = DEFAULT_DISK_SIZE if options.disk_size is None else options.disk_size
             _check_count(count)
             places = dict(options.places or {})
-            known = state.PlaygroundState(
+            settings = state.PlaygroundState(
                 mark=state.new_mark(),
                 chunkservers=count,
                 local_pools=options.local_pools,
@@ -274,76 +268,76 @@ class Playground:
                 volumehost=options.volumehost is not False,
                 places=places,
             )
-            self._check_space(known)
+            self._check_space(settings)
         else:
-            self._check_same(known, options)
+            self._check_same(settings, options)
             if options.volumehost is not None:
-                known.volumehost = options.volumehost
+                settings.volumehost = options.volumehost
             if options.places is not None:
-                known.places = dict(options.places)
+                settings.places = dict(options.places)
         if options.file_cache is not None:
-            known.file_cache = dict(options.file_cache)
+            settings.file_cache = dict(options.file_cache)
         if options.fs_worker is not None:
-            known.fs_worker = dict(options.fs_worker)
-        return known
+            settings.fs_worker = dict(options.fs_worker)
+        return settings
 
     def _prepare(self, options: PlaygroundOptions) -> PlaygroundLayout:
         """Write the state and the configuration files, and stop the daemons that must restart for new settings."""
         is_new = not self.exists
-        known = self._load_or_create_state(options)
-        store = _prepare_backup_store(options.backup_store) if options.backup_store else known.backup_store
-        keys = known.encryption_keys
+        settings = self._load_or_create_state(options)
+        store = _prepare_backup_store(options.backup_store) if options.backup_store else settings.backup_store
+        keys = settings.encryption_keys
         if options.encryption_keys is not None:
             keyring.load(options.encryption_keys)
             keys = str(options.encryption_keys.absolute())
-        changes_keys = keys != known.encryption_keys
+        changes_keys = keys != settings.encryption_keys
         # Stop the snapshotclone service, so that `up` starts it again with the new settings.
-        if (store, keys) != (known.backup_store, known.encryption_keys):
-            known.backup_store = store
-            known.encryption_keys = keys
-            if service := known.identity("snapshotclone"):
+        if (store, keys) != (settings.backup_store, settings.encryption_keys):
+            settings.backup_store = store
+            settings.encryption_keys = keys
+            if service := settings.identity("snapshotclone"):
                 terminate([service])
-        known.snapshotclone |= options.snapshotclone or bool(known.backup_store)
-        adds_files = options.files and not known.metaservers
+        settings.snapshotclone |= options.snapshotclone or bool(settings.backup_store)
+        adds_files = options.files and not settings.metaservers
         if adds_files:
-            known.metaservers = options.metaservers
-        layout = PlaygroundLayout(self.directory, known)
-        if known.volumehost and layout.socket_too_long:
+            settings.metaservers = options.metaservers
+        layout = PlaygroundLayout(self.directory, settings)
+        if settings.volumehost and layout.socket_too_long:
             raise InvalidArgument(
                 "the path is too long for Unix sockets", where=str(self.directory), todo="Choose a shorter --dir"
             )
         if options.tls is not None:
             if is_new:
-                known.tls = issue_certificate(self.directory.absolute() / "tls").model_dump(mode="json")
+                settings.tls = issue_certificate(self.directory.absolute() / "tls").model_dump(mode="json")
             assert layout.tls is not None
             write_mode(layout.tls, options.tls)
-        running = [name for name in known.processes if is_alive(known.identity(name))]
+        running = [name for name in settings.processes if is_alive(settings.identity(name))]
         if not running:
-            self._stop_orphans(known)
+            self._stop_orphans(settings)
         # While any daemon runs, the ports must stay: it occupies its own, and has read those of the others.
-        choose_ports(known, replace_taken=not running)
-        state.save(self.directory, known)
+        choose_ports(settings, replace_taken=not running)
+        state.save(self.directory, settings)
         layout.write()
         # Stop the MDSs, so that they are restarted with the new `file_store` or `encryption_keys` setting.
         if adds_files or changes_keys:
-            terminate([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
+            terminate([found for name in running if kind_of(name) == "mds" and (found := settings.identity(name))])
         return layout
 
-    def _check_same(self, known: state.PlaygroundState, options: PlaygroundOptions) -> None:
-        if options.chunkservers is not None and options.chunkservers != known.chunkservers:
+    def _check_same(self, settings: state.PlaygroundState, options: PlaygroundOptions) -> None:
+        if options.chunkservers is not None and options.chunkservers != settings.chunkservers:
             raise FailedPrecondition(
-                f"this playground has {known.chunkservers} chunkservers, not {options.chunkservers}",
+                f"this playground has {settings.chunkservers} chunkservers, not {options.chunkservers}",
                 where=str(self.directory),
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )
-        if options.disk_size is not None and options.disk_size != known.disk_size:
+        if options.disk_size is not None and options.disk_size != settings.disk_size:
             raise FailedPrecondition(
-                f"this playground's chunkservers have {format_size(known.disk_size)}, not "
+                f"this playground's chunkservers have {format_size(settings.disk_size)}, not "
                 f"{format_size(options.disk_size)}",
                 where=str(self.directory),
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )
-        if options.tls is not None and not known.tls:
+        if options.tls is not None and not settings.tls:
             raise FailedPrecondition(
                 "cannot set the TLS mode: this playground was created without TLS",
                 where=str(self.directory),
@@ -368,9 +362,9 @@ class Playground:
                 todo="Free up space, or choose a smaller --disk-size or another --dir",
             )
 
-    def _stop_orphans(self, known: state.PlaygroundState) -> None:
+    def _stop_orphans(self, settings: state.PlaygroundState) -> None:
         """Terminate data processes that have outlived all daemons, because nothing would supervise them."""
-        orphans = find_marked(known.mark)
+        orphans = find_marked(settings.mark)
         if orphans:
             self._progress(f"stopping {len(orphans)} processes left over from a crash")
             terminate(orphans, timeout=1.0)
@@ -382,7 +376,7 @@ class Playground:
         file descriptors to the new keeper.
         """
         root = layout.host_root
-        if any(holds_open(known.pid, "/dev/fuse") for known in find_marked(layout.state.mark)):
+        if any(holds_open(process.pid, "/dev/fuse") for process in find_marked(layout.state.mark)):
             return
         if cleanup.loops_under(root) or cleanup.fuse_mounts(root):
             self._progress("removing mounts left over from a crash")
@@ -394,132 +388,7 @@ class Playground:
     def _unrecorded_processes(self, layout: PlaygroundLayout) -> list[ProcessIdentity]:
         """Return the playground's processes that the state file does not list, such as the data processes."""
         recorded = {layout.state.identity(name) for name in layout.state.processes}
-        return [known for known in find_marked(layout.state.mark) if known not in recorded]
-
-    # ---- Waiting for readiness
-
-    async def _wait_for_mds(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
-        async def ready() -> str | None:
-            await client.admin.GetStatus(mds_pb2.Empty(), timeout=2.0)
-            return None
-
-        await self._wait_until("the MDS to elect a leader", layout, deadline, ready)
-
-    async def _wait_for_pool(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
-        count = layout.state.all_chunkservers
-
-        async def registered() -> str | None:
-            reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
-            online = _online(reply, mds_pb2.POOL_KIND_BLOCK)
-            return None if online >= count else f"{online} of {count} chunkservers are online"
-
-        await self._wait_until("the chunkservers to register", layout, deadline, registered)
-        pools = await client.topology.ListPools(mds_pb2.Empty(), timeout=5.0)
-        replicas = {DEFAULT_POOL: min(3, layout.state.chunkservers)} | dict.fromkeys(layout.state.local_pools, 1)
-        missing = sorted(replicas.keys() - {pool.name for pool in pools.pools if pool.copysets_healthy})
-        if not missing:
-            return
-
-        async def created() -> str | None:
-            for name in missing:
-                request = mds_pb2.CreatePoolRequest(name=name, replicas=replicas[name])
-                await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
-            return None
-
-        await self._wait_until("the pool to be created", layout, deadline, created)
-
-    async def _wait_for_meta_pool(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
-        async def created() -> str | None:
-            reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
-            if (online := _online(reply, mds_pb2.POOL_KIND_META)) < layout.state.metaservers:
-                return f"{online} of {layout.state.metaservers} are online"
-            # The block pools come first, so that every playground has the same pool IDs.
-            existing = await client.topology.ListPools(mds_pb2.Empty(), timeout=2.0)
-            if {DEFAULT_POOL, *layout.state.local_pools} - {pool.name for pool in existing.pools}:
-                return "the block pools do not exist yet"
-            request = mds_pb2.CreatePoolRequest(
-                name=DEFAULT_META_POOL, copysets=layout.state.metaservers, kind=mds_pb2.POOL_KIND_META
-            )
-            await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
-            return None
-
-        if layout.state.metaservers:
-            await self._wait_until("the metaservers", layout, deadline, created)
-
-    async def _wait_for_health(
-        self, layout: PlaygroundLayout, client: MdsClient, deadline: float, began: float
-    ) -> None:
-        """Wait until the cluster is healthy and every newly started daemon has reported since the wall time `began`.
-
-        Without the second condition, the MDS could report the health from before a crash.
-        """
-
-        async def healthy() -> str | None:
-            known = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
-            reported = {one.address for one in known.chunkservers if one.last_heartbeat_ms >= began * 1000}
-            for name in sorted(self._started):
-                if f"{name}.data" in layout.state.ports and layout.address(f"{name}.data") not in reported:
-                    return f"{name} has not reported yet"
-            reply = await client.admin.GetStatus(mds_pb2.Empty(), timeout=2.0)
-            if reply.health == "healthy":
-                return None
-            return "; ".join(reason.message for reason in reply.reasons) or str(reply.health)
-
-        await self._wait_until("the cluster to be healthy", layout, deadline, healthy)
-
-    async def _wait_for_snapshotclone(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
-        async def answers() -> str | None:
-            service = BackupClient(client, layout.tls)
-            await (service.list_backups() if layout.state.backup_store else service.rpc.ListTasks(mds_pb2.Empty()))
-            return None
-
-        await self._wait_until("the snapshotclone service", layout, deadline, answers)
-
-    async def _wait_for_volumehost(self, layout: PlaygroundLayout, deadline: float) -> None:
-        async def answers() -> str | None:
-            await volume_host_stub(layout.host_socket).Info(volumehost_pb2.InfoRequest(), timeout=2.0)
-            return None
-
-        await self._wait_until("the volume host", layout, deadline, answers)
-
-    async def _wait_until(
-        self, what: str, layout: PlaygroundLayout, deadline: float, check: Callable[[], Awaitable[str | None]]
-    ) -> None:
-        """Poll `check` until it returns None. Its result or its CurveError is shown as the reason for waiting."""
-        self._progress(f"waiting for {what}")
-        shown = ""
-        while True:
-            try:
-                reason = await check()
-            except CurveError as error:
-                reason = str(error)
-            if reason is None:
-                return
-            dead = [p for p in layout.programs().values() if not is_alive(layout.state.identity(p.name))]
-            # This process was still exiting from an earlier kill when `up` found it alive.
-            if dead and dead[0].name not in self._started:
-                self._started |= set(self.start_missing(layout))
-                continue
-            if dead:
-                raise self._exited_error(dead[0])
-            if time.monotonic() >= deadline:
-                raise Unavailable(
-                    f"timed out waiting for {what}: {reason}",
-                    where=str(self.directory),
-                    todo="See `curve playground logs`, or run `curve playground up` again to keep waiting",
-                )
-            # Only the start is compared, so that a reason whose details keep changing is shown once.
-            if reason[:40] != shown:
-                shown = reason[:40]
-                self._progress(f"waiting for {what}: {reason[:100]}")
-            await asyncio.sleep(POLL_INTERVAL)
-
-    def _exited_error(self, program: Program) -> Unavailable:
-        return Unavailable(
-            f"{program.name} has exited; its last log lines are:\n{last_lines(program.log)}\n",
-            where=str(self.directory),
-            todo=f"Fix the error and run `curve playground up` again. The full log is {program.log}",
-        )
+        return [process for process in find_marked(layout.state.mark) if process not in recorded]
 
     # ---- Shutdown
 
@@ -565,17 +434,17 @@ class Playground:
         left += terminate(data)
         kinds: dict[str, list[ProcessIdentity]] = {}
         for name in layout.state.processes:
-            known = layout.state.identity(name)
-            if known is not None:
-                kinds.setdefault(kind_of(name), []).append(known)
+            process = layout.state.identity(name)
+            if process is not None:
+                kinds.setdefault(kind_of(name), []).append(process)
         for kind in ("keeper", "fs-worker", "snapshotclone", "metaserver", "chunkserver", "mds", "etcd"):
             left += terminate(kinds.get(kind, []))
         left += terminate(find_marked(layout.state.mark))
         names = {layout.state.identity(name): name for name in layout.state.processes}
         return [
-            f"{names.get(known, 'a child process')} (PID {known.pid}) did not exit after SIGKILL"
-            for known in dict.fromkeys(left)
-            if is_alive(known)
+            f"{names.get(process, 'a child process')} (PID {process.pid}) did not exit after SIGKILL"
+            for process in dict.fromkeys(left)
+            if is_alive(process)
         ]
 
     def _own_entries(self) -> list[Path]:
@@ -588,10 +457,6 @@ class Playground:
                 shutil.rmtree(entry)
             else:
                 entry.unlink()
-
-
-def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
-    return sum(1 for c in reply.chunkservers if c.kind == kind and c.online == mds_pb2.ONLINE_STATE_ONLINE)
 
 
 def _prepare_backup_store(store: str) -> str:
@@ -613,11 +478,3 @@ def _check_count(chunkservers: int) -> None:
         raise InvalidArgument(
             f"a playground cannot have {chunkservers} chunkservers", todo="Choose 1 to 32; 3 replicas need at least 3"
         )
-
-
-def last_lines(log: Path, count: int = 3) -> str:
-    try:
-        lines = log.read_text(errors="replace").splitlines()
-    except OSError:
-        return ""
-    return "\n".join(line[:500] for line in lines[-count:])

@@ -10,9 +10,9 @@ import time
 
 from curve_storage.client.config import PLAYGROUND_VARIABLE
 from curve_storage.errors import Unavailable
-from curve_storage.playground.cluster import POLL_INTERVAL, last_lines
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import MARK, command_line, find_marked, is_alive, spawn
+from curve_storage.playground.readiness import POLL_INTERVAL, last_lines
 
 _ARGUMENTS = ["-m", "curve_storage.cli.main", "dashboard"]
 

@@ -248,7 +248,7 @@ def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = SliceStore.upload_inline
 
     async def store_data(self: SliceStore, node: int, record: Slice) -> Slice:
-        objects = SliceObjects(self._session, self._count + 1, encode_checksums(record.data))
+        objects = SliceObjects(self._session, self._last_number + 1, encode_checksums(record.data))
         eager.start(original(self, node, record))
         return Slice(record.offset, record.length, objects)
 

@@ -124,7 +124,7 @@ def objects_of_live_sessions_are_deleted(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A mount declares objects finished while they are still being uploaded", FILES, _RACES)
 def uploads_in_progress_are_given_up(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SliceStore, "oldest_uncommitted", property(lambda self: self._count + 1))
+    patch.setattr(SliceStore, "oldest_uncommitted", property(lambda self: self._last_number + 1))
 
 
 @mutation("A mount declares objects finished although its journal still refers to them", FILES, _RACES)

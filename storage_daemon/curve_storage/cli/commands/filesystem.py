@@ -74,6 +74,11 @@ EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server. Default
 RegionOption = Annotated[str, typer.Option(help="Region of the S3 bucket.")]
 PoolOption = Annotated[str, typer.Option(help="Pool of the metaservers. Default: fs_meta.")]
 
+
+def _format_path(row: dict[str, Any]) -> str:
+    return f"{row['path']} (read-only)" if row["read_only"] else str(row["path"])
+
+
 COLUMNS = (
     Column("NAME", lambda r: r["name"]),
     Column("STATUS", lambda r: r["status"]),
@@ -85,12 +90,12 @@ COLUMNS = (
 MOUNT_COLUMNS = (
     Column("ID", lambda r: r["id"]),
     Column("NODE", lambda r: r["node"] or "unknown"),
-    Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
+    Column("PATH", _format_path),
     Column("MOUNTED", lambda r: short_time(r["mounted"])),
 )
 LOCAL_COLUMNS = (
     Column("NAME", lambda r: r["filesystem"]),
-    Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
+    Column("PATH", _format_path),
     Column("HEALTH", lambda r: styled_state(r["health"])),
     Column("PID", lambda r: str(r["pid"] or "-"), right=True),
     Column("TAKEOVERS", lambda r: str(r["takeovers"]), right=True),
@@ -115,7 +120,7 @@ def _get(config: Path | None, name: str) -> pb.Filesystem:
     return run_on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
 
 
-def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
+def _mount_to_dict(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
     return {**message_to_dict(mount), "id": f"{mount.id:016x}"}
 
 
@@ -124,18 +129,17 @@ def _plain(filesystem: pb.Filesystem) -> dict[str, Any]:
     stores = StoreTable.decode(filesystem.store_table)
     data.pop("store_table", None)
     data["stores"] = [stores.locations(filesystem.store)[each] for each in stores.active]
-    return {**data, "mounts": [_plain_mount(each) for each in filesystem.mounts]}
+    return {**data, "mounts": [_mount_to_dict(each) for each in filesystem.mounts]}
 
 
 def _show(filesystem: pb.Filesystem, output: Format) -> None:
     data = _plain(filesystem)
+    # An object server keeps the objects under the file system's ID, and other stores under its prefix.
+    locations = [f"{each.rstrip('/')}/{data['id' if server_of(each) else 'prefix']}" for each in data["stores"]]
     fields = (
         ("name", data["name"]),
         ("status", data["status"]),
-        (
-            "objects",
-            ", ".join(f"{each.rstrip('/')}/{data['id' if server_of(each) else 'prefix']}" for each in data["stores"]),
-        ),
+        ("objects", ", ".join(locations)),
         ("metadata", ", ".join(f"copyset {each['pool_id']}/{each['copyset_id']}" for each in data["partitions"])),
         ("encrypted", f"yes, with the key {data['master_key']}" if data["encrypted"] else "no"),
         ("mounts", ", ".join(f"{each['node']}:{each['path']}" for each in data["mounts"])),
@@ -221,6 +225,7 @@ def set_store(
 
     async def work(cluster: Cluster) -> None:
         access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
+        # The first store has no location in the table, and its options are kept separately.
         added = StoreTable.decode(access.filesystem.store_table).entry(store_id).location
         if not (added or access.filesystem.store).startswith("s3://"):
             raise FailedPrecondition(
@@ -363,7 +368,7 @@ def mounts(
         )
         return
     reply = call_volume_host(host_socket, lambda host: host.ListMounts(volumehost_pb2.ListRequest()), HOST_TIMEOUT)
-    rows = [_plain_mount(each) for each in reply.mounts]
+    rows = [_mount_to_dict(each) for each in reply.mounts]
     show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
 
 
@@ -474,6 +479,12 @@ def _format_store(report: space.SpaceReport) -> str:
     return text + (" (nearly full)" if report.nearly_full else "")
 
 
+def _format_throttling(row: dict[str, Any]) -> str:
+    if row["refused"]:
+        return "refused"
+    return "yes" if row["throttled"] else "no"
+
+
 _TREE_COLUMNS = (
     Column("TREE", lambda r: Text(r["name"])),
     Column("USED", _format_bytes),
@@ -483,7 +494,7 @@ _TREE_COLUMNS = (
     Column("HIDDEN", lambda r: size(r["hidden_bytes"])),
     Column("PENDING", lambda r: size(r["pending_bytes"])),
     Column("TRASH", lambda r: size(r["trash_bytes"])),
-    Column("THROTTLED", lambda r: "refused" if r["refused"] else "yes" if r["throttled"] else "no"),
+    Column("THROTTLED", _format_throttling),
 )
 _DELETED_TREE_COLUMNS = (
     Column("DELETED TREE", lambda r: Text(r["name"])),
@@ -541,25 +552,33 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         ("worker", "active" if report.worker_active else "not active; no space is freed until curve-fs-worker runs"),
     )
     show_fields(data, fields, output)
-    if backlog.objects and output is Format.TABLE:
+    if output is Format.TABLE:
+        _print_usage_details(backlog, directories=rows, deleted=deleted)
+
+
+def _print_usage_details(
+    backlog: DeletionBacklog, *, directories: list[dict[str, Any]], deleted: list[dict[str, Any]]
+) -> None:
+    """Print what follows the summary of `curve fs usage`."""
+    if backlog.objects:
         say("", f"{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
-    if rows and output is Format.TABLE:
-        console().print("", table(rows, _TREE_COLUMNS))
-        if any(each["refused"] for each in rows):
-            say(
-                "",
-                "The store is nearly full, so writes are refused where a directory and its snapshots take more than "
-                "its size.",
-                "Delete some of those snapshots, or enlarge the store.",
-            )
-    if deleted and output is Format.TABLE:
+    if directories:
+        console().print("", table(directories, _TREE_COLUMNS))
+    if any(each["refused"] for each in directories):
+        say(
+            "",
+            "The store is nearly full, so writes are refused where a directory and its snapshots take more than "
+            "its size.",
+            "Delete some of those snapshots, or enlarge the store.",
+        )
+    if deleted:
         console().print("", table(deleted, _DELETED_TREE_COLUMNS))
 
 
 @app.command()
 def quota(
     name: NameArgument,
-    most: Annotated[
+    size_limit: Annotated[
         str | None, typer.Option("--size", "-s", help="Size limit, such as 10Gi. 0 removes the limit.")
     ] = None,
     files: Annotated[
@@ -580,7 +599,7 @@ def quota(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Set or show the quota of a file system or of a quota directory. Limits that are not given stay unchanged."""
-    wanted = SetQuota(None if most is None else min(parse_size(most), MAX_INT64), files)
+    wanted = SetQuota(None if size_limit is None else min(parse_size(size_limit), MAX_INT64), files)
     if directory is None and snapshot_space_percent is not None:
         raise InvalidArgument("--snapshot-space-percent applies only to a quota directory", todo="Add --directory")
 
@@ -588,7 +607,7 @@ def quota(
         if directory is None:
             return await lifecycle.usage(cluster, name, wanted)
         entry = directory.strip("/")
-        if most is not None or files is not None:
+        if size_limit is not None or files is not None:
             await quotas.create(
                 cluster, name, entry, max_bytes=wanted.max_bytes or 0, max_files=files or 0, partition=partition
             )
@@ -613,9 +632,9 @@ def delete_directory(
     """Delete a quota directory with its contents, even if it is in use. It stays in the trash for a day."""
 
     async def work(cluster: Cluster) -> None:
-        held = await quotas.usage(cluster, name, directory.strip("/"))
+        used = await quotas.usage(cluster, name, directory.strip("/"))
         if not yes:
-            _refuse_unless_empty(held, f"{name}/{directory}")
+            _refuse_unless_empty(used, f"{name}/{directory}")
         await quotas.delete(cluster, name, directory.strip("/"), to_trash=not purge)
 
     run_on_cluster(config, work)

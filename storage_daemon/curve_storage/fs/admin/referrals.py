@@ -33,26 +33,41 @@ async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
     The caller then creates the entry with a command of its own. If that fails with EREMOTE, the assignment has been
     released in between, and the caller must repeat both steps.
     """
-    wanted = ino >> INO_BITS
+    partition = ino >> INO_BITS
+    if partition == 0:
+        return await _assign_to_partition_zero(metadata, name)
     while True:
-        # Get the name's entry in the root. AddReferral returns the existing entry if there is one, and else the new
-        # referral. Partition 0 needs no referral to itself, so it only looks the name up.
-        if wanted:
-            entry = (await metadata.execute(ROOT_INO, AddReferral(name, wanted, _now(metadata)))).entry
-        else:
-            entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
-        assigned = 0 if entry is None else entry.ino >> INO_BITS
-        if entry is None or assigned == 0:
-            # There is no referral, which is all that partition 0 needs. Another partition gets here only if the name is
-            # taken by an ordinary entry of partition 0.
-            return wanted == 0
-        accept = AcceptName(name, entry.ticket)
-        if assigned == wanted and not (await metadata.execute(ino, accept, expected=(errno.ESTALE,))).errno:
+        # AddReferral returns the name's existing entry if there is one, and else the new referral.
+        entry = (await metadata.execute(ROOT_INO, AddReferral(name, partition, _now(metadata)))).entry
+        if entry is None or not _is_referral(entry):
+            # An ordinary entry of partition 0 has the name.
+            return False
+        leads_here = entry.ino >> INO_BITS == partition
+        if leads_here and await _accept(metadata, ino, name, entry):
             return True
-        # The referral leads elsewhere or was revoked. Remove it and start again, unless a directory uses the name.
+        # The referral leads elsewhere or was revoked. Remove it and start again, unless a quota directory has the name.
         if not await release_name(metadata, name):
-            # A quota directory has the name. That is success only if it is in the wanted partition.
-            return assigned == wanted
+            return leads_here
+
+
+async def _assign_to_partition_zero(metadata: MetadataClient, name: bytes) -> bool:
+    """Partition 0 needs no referral to itself, but only that the name has none to another partition."""
+    while True:
+        entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
+        if entry is None or not _is_referral(entry):
+            return True
+        if not await release_name(metadata, name):
+            return False
+
+
+def _is_referral(entry: DirEntry) -> bool:
+    return entry.ino >> INO_BITS != 0
+
+
+async def _accept(metadata: MetadataClient, ino: int, name: bytes, referral: DirEntry) -> bool:
+    """Make the partition of `ino` accept a name, and return False if the referral may have been revoked."""
+    reply = await metadata.execute(ino, AcceptName(name, referral.ticket), expected=(errno.ESTALE,))
+    return not reply.errno
 
 
 async def release_name(metadata: MetadataClient, name: bytes) -> bool:
@@ -61,7 +76,7 @@ async def release_name(metadata: MetadataClient, name: bytes) -> bool:
     Returns False if the referral stays because the quota directory still exists. A name without a referral is ignored.
     """
     entry = (await metadata.query(ROOT_INO, GetEntry(ROOT_INO, name))).entry
-    if entry is not None and entry.ino >> INO_BITS:
+    if entry is not None and _is_referral(entry):
         if (await metadata.execute(entry.ino, RevokeName(name, entry.ticket), expected=(errno.EEXIST,))).errno:
             return False
         await metadata.execute(ROOT_INO, RemoveReferral(name, entry.ticket, _now(metadata)))

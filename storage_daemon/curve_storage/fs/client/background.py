@@ -19,7 +19,7 @@ from typing import Final
 
 from curve_storage.aio.repeat import repeat
 from curve_storage.fs.client.admission import RENEW_INTERVAL
-from curve_storage.fs.client.data.object_io import READ_AHEAD_IDLE_SECONDS
+from curve_storage.fs.client.data.read_ahead import READ_AHEAD_IDLE_SECONDS
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.protocol.model import INO_BITS
@@ -88,7 +88,7 @@ class BackgroundTasks:
             self._reported_objects[partition_ino] = oldest
 
     async def _evict_read_ahead(self) -> None:
-        self._filesystem.objects.evict_unwanted()
+        self._filesystem.objects.downloads.evict_unwanted()
 
     async def _flush_old(self) -> None:
         """Start to flush the files whose staged writes are older than FLUSH_DELAY."""

@@ -76,7 +76,7 @@ class OpenFileGuard:
         file.users -= 1
         if not (file.users or file.staging_files or file.ino in self._filesystem.handles.by_inode):
             del self._filesystem.files[file.ino]
-            self._filesystem.objects.cancel_read_ahead(file.ino)
+            self._filesystem.objects.downloads.cancel(file.ino)
 
 
 class Filesystem:
@@ -241,7 +241,7 @@ class Filesystem:
                 for _, each in file.slices:
                     # A file that was truncated can still refer to a large object.
                     if each.length <= MAX_JOURNALED_DATA:
-                        self.objects.prefetch(ino, each)
+                        self.objects.downloads.prefetch(ino, each)
 
     def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""

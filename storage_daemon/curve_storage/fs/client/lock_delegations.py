@@ -21,6 +21,7 @@ import errno
 import os
 from collections import deque
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 from struct import Struct
 from typing import Final, cast
@@ -66,35 +67,53 @@ _decode: Final = msgspec.msgpack.Decoder(list[FileLock]).decode
 _log = logs.get("files")
 
 
+class _Outcome(Enum):
+    """The outcome of a request for a delegation."""
+
+    GRANTED = auto()
+    REFUSED = auto()
+    UNKNOWN = auto()
+
+
 class _Delegation:
     """A delegation, from the request for it until it has been returned.
 
     Attributes:
-        held: The file's locks. They may be used and changed only before the monotonic time `valid_until`.
+        table: The file's locks. They may be used and changed only before the monotonic time `valid_until`.
         changed: Wakes up the requests that wait for the grant or the return.
         ending: Set to return the delegation early.
     """
 
     def __init__(self) -> None:
-        self.held: list[FileLock] = []
+        self.table: list[FileLock] = []
         self.valid_until = float("-inf")
         self.descriptor = -1
         self.changed = asyncio.Event()
         self.ending = asyncio.Event()
 
+    async def serve(self) -> None:
+        """Let lock requests use a granted delegation for DELEGATION_SECONDS, or until `end` is called."""
+        # Wake the requests that wait for the grant. Later ones wait on the same event for the return.
+        self.changed.set()
+        self.changed.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DELEGATION_SECONDS):
+                await self.ending.wait()
+        self.end()
+
     def end(self) -> None:
         self.valid_until = float("-inf")
         self.ending.set()
 
-    def store(self, held: list[FileLock]) -> bool:
+    def store(self, table: list[FileLock]) -> bool:
         """Replace the locks, and return whether that worked. It does not if they are too many or the disk fails."""
-        if len(held) > MAX_DELEGATED_LOCKS:
+        if len(table) > MAX_DELEGATED_LOCKS:
             return False
-        table = encode(held)
-        record = _HEADER.pack(len(table), crc32c(table)) + table
+        encoded = encode(table)
+        record = _HEADER.pack(len(encoded), crc32c(encoded)) + encoded
         with suppress(OSError):
             if os.pwrite(self.descriptor, record, 0) == len(record):
-                self.held = held
+                self.table = table
                 return True
         return False
 
@@ -141,14 +160,14 @@ class LockDelegations:
                     self._count_request(command)
                     return None
                 # The command cannot run locally. Return the delegation, and then send it to the metaserver.
-                self._pause(ino)
+                self._pause_delegating(ino)
                 delegation.end()
                 continue
             reply = await self._metadata.execute(ino, cast("BaseCommand[Reply]", command), expected=_DELEGATED)
             if not reply.errno:
                 self._count_request(command)
                 return reply.inode if isinstance(reply, InodeReply) else None
-            if not await self._resolve(ino, reply.errno, wait):
+            if not await self._handle_refusal(ino, reply.errno, wait):
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
     async def find_conflict(self, ino: int, requested: FileLock, *, wait: bool) -> FileLock | None:
@@ -161,9 +180,9 @@ class LockDelegations:
             reply = await self._metadata.query(ino, GetLock(ino, requested), expected=_DELEGATED)
             if not reply.errno:
                 return reply.lock
-            if not await self._resolve(ino, reply.errno, wait):
+            if not await self._handle_refusal(ino, reply.errno, wait):
                 return _WHOLE_FILE
-        return locks.first_conflict(delegation.held, requested)
+        return locks.first_conflict(delegation.table, requested)
 
     def on_closed(self, ino: int) -> None:
         """Record that the mount no longer has a file open."""
@@ -183,13 +202,15 @@ class LockDelegations:
         if isinstance(command, CloseLocks):
             # The last close ends the delegation, so that other mounts need not wait for a file that is no longer used.
             owners = command.owners
-            return not command.last and delegation.store([each for each in delegation.held if each.owner not in owners])
+            return not command.last and delegation.store(
+                [each for each in delegation.table if each.owner not in owners]
+            )
         lock = replace(command.lock, session=self._metadata.session)
         if command.release:
-            return delegation.store(locks.remove_range(delegation.held, lock))
-        if locks.first_conflict(delegation.held, lock) is not None:
+            return delegation.store(locks.remove_range(delegation.table, lock))
+        if locks.first_conflict(delegation.table, lock) is not None:
             raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-        return delegation.store(locks.add_lock(delegation.held, lock))
+        return delegation.store(locks.add_lock(delegation.table, lock))
 
     def _count_request(self, command: SetLock | CloseLocks) -> None:
         """Record a successful request, and ask for a delegation if the file has become busy enough."""
@@ -202,7 +223,7 @@ class LockDelegations:
         is_busy = len(activity.requests) == MIN_REQUESTS_PER_SECOND and now - activity.requests[0] <= 1.0
         if is_busy and now >= activity.paused_until and ino not in self._by_ino:
             delegation = self._by_ino[ino] = _Delegation()
-            self._filesystem.start(self._hold(ino, delegation))
+            self._filesystem.start(self._run_delegation(ino, delegation))
 
     def _activity_of(self, ino: int) -> _Activity | None:
         """Return a file's record, or None if the file has been closed, because nothing would remove it then."""
@@ -211,12 +232,12 @@ class LockDelegations:
             self._activities[ino] = _Activity()
         return self._activities.get(ino)
 
-    def _pause(self, ino: int) -> None:
+    def _pause_delegating(self, ino: int) -> None:
         """Do not ask for a delegation of this file for CONTENDED_SECONDS."""
         if (activity := self._activity_of(ino)) is not None:
             activity.paused_until = self._now() + CONTENDED_SECONDS
 
-    async def _resolve(self, ino: int, refusal: int, wait: bool) -> bool:
+    async def _handle_refusal(self, ino: int, refusal: int, wait: bool) -> bool:
         """Deal with the delegation that has made the metaserver refuse a request, and return whether to try again."""
         # EALREADY means that the locks are delegated to this mount. Usually the delegation was granted while the
         # request was in flight, and the retry uses it. If there is no record of it, either it has been returned since,
@@ -225,7 +246,7 @@ class LockDelegations:
             if ino not in self._by_ino:
                 self._start_return(ReturnLocks(ino, lost=True))
             return True
-        self._pause(ino)
+        self._pause_delegating(ino)
         # Another mount has the delegation. All requests for the file share one recall, which asks it to return it.
         now = asyncio.get_running_loop().time()
         if ino not in self._recalls:
@@ -248,42 +269,40 @@ class LockDelegations:
         finally:
             del self._recalls[ino]
 
-    async def _hold(self, ino: int, delegation: _Delegation) -> None:
+    async def _run_delegation(self, ino: int, delegation: _Delegation) -> None:
         """Request a delegation, keep it for its time, and return it."""
-        # The locks to send back. None leaves the metaserver's table as it is.
-        held: list[FileLock] | None = None
         try:
-            # After an error the delegation is returned too, because the request may have taken effect.
-            with suppress(OSError, CurveError):
-                # The file is created before the request, so that no delegation exists without one if the process
-                # crashes.
-                flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-                delegation.descriptor = os.open(self._directory / str(ino), flags, 0o600)
-                requested_at = self._now()
-                held = (await self._metadata.execute(ino, DelegateLocks(ino))).held
-                if held is None:
-                    # The metaserver has refused, so there is nothing to return.
-                    self._pause(ino)
-                    self._remove_file(ino)
-                    return
-            if held is None:
-                self._pause(ino)
+            outcome = await self._request(ino, delegation)
+            if outcome is _Outcome.GRANTED:
+                await delegation.serve()
+                await self._send_return(ReturnLocks(ino, delegation.table))
+            elif outcome is _Outcome.REFUSED:
+                self._pause_delegating(ino)
+                self._remove_file(ino)
             else:
-                delegation.held = held
-                # The timeout below normally ends the delegation much earlier. This limit stops a process that was
-                # frozen from using it after the metaserver may have revoked it.
-                delegation.valid_until = requested_at + LEASE_VALID_SECONDS
-                # Wake the requests that wait for the grant. Later ones wait on the same event for the return.
-                delegation.changed.set()
-                delegation.changed.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(DELEGATION_SECONDS):
-                        await delegation.ending.wait()
-                delegation.end()
-                held = delegation.held
-            await self._send_return(ReturnLocks(ino, held))
+                # The request may have taken effect. Returning no table leaves the metaserver's as it is.
+                self._pause_delegating(ino)
+                await self._send_return(ReturnLocks(ino))
         finally:
             self._forget(ino)
+
+    async def _request(self, ino: int, delegation: _Delegation) -> _Outcome:
+        """Ask the metaserver for a delegation, and make it valid if it is granted."""
+        try:
+            # The file is created before the request, so that no delegation exists without one if the process crashes.
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+            delegation.descriptor = os.open(self._directory / str(ino), flags, 0o600)
+            requested_at = self._now()
+            table = (await self._metadata.execute(ino, DelegateLocks(ino))).held
+        except (OSError, CurveError):
+            return _Outcome.UNKNOWN
+        if table is None:
+            return _Outcome.REFUSED
+        delegation.table = table
+        # `serve` normally ends the delegation much earlier. This limit stops a process that was frozen from using it
+        # after the metaserver may have revoked it.
+        delegation.valid_until = requested_at + LEASE_VALID_SECONDS
+        return _Outcome.GRANTED
 
     def _start_return(self, command: ReturnLocks) -> None:
         """Return a delegation in the background. Lock requests for the file wait until that is done."""
@@ -303,7 +322,7 @@ class LockDelegations:
             with suppress(OSError, CurveError):
                 # `recalled` says that another mount has asked for the locks during the delegation.
                 if (await self._metadata.execute(command.ino, command)).recalled:
-                    self._pause(command.ino)
+                    self._pause_delegating(command.ino)
                 self._remove_file(command.ino)
                 return
             await asyncio.sleep(_RETRY_SECONDS)

@@ -13,8 +13,7 @@ whose data is either in objects or *inline*, in the metadata. To *commit* slices
 `Write` command. One command takes only a limited *batch* of ranges, so a staging file may need several. Under a write
 lease, a small staging file is instead *journaled*: the metadata client takes its data and uploads it later.
 
-`Inode.version` grows by one with each change of the content. `content.update_inode(None)` returns the newest inode that
-is known, and is called again after an `await` to find out whether the content has changed meanwhile.
+`Inode.version` grows by one with each change of the content.
 """
 
 from __future__ import annotations
@@ -131,7 +130,7 @@ class OpenFile:
 
         `offset` and `length` describe one more write to include.
         """
-        inode = self.content.update_inode(None)
+        inode = self.content.known_inode()
         size = max(inode.size, offset + length)
         written = length - self._preallocated(offset, length)
         for staging_file in self.staging_files:
@@ -187,7 +186,9 @@ class OpenFile:
     async def read(self, offset: int, size: int) -> Buffer:
         """Read a range of the committed content, overlaid with the staged writes."""
         # Read the staged data first. A concurrent flush removes it, but only after the committed content includes it.
-        staged = [part for staging_file in self.staging_files for part in staging_file.parts(offset, offset + size)]
+        staged = [
+            part for staging_file in self.staging_files for part in staging_file.unverified_parts(offset, offset + size)
+        ]
         end = min(offset + size, max((staging_file.extents.end for staging_file in self.staging_files), default=0))
         if staged:
             _, newest_data = staged[-1]
@@ -212,7 +213,7 @@ class OpenFile:
             return await self.content.read(offset, size)
         found = await cache.read(inode, offset, min(offset + size, inode.size))
         # The content may have changed while the cache was being read.
-        if found is not None and self.content.update_inode(None).version == inode.version:
+        if found is not None and self.content.known_inode().version == inode.version:
             cache.hits += 1
             return found
         cache.misses += 1
@@ -223,7 +224,7 @@ class OpenFile:
         length = align_up(offset + size) - start
         data = await self.content.read(start, length)
         # If the version changed during the read, the data may be a mixture of both versions and must not be cached.
-        if self.content.update_inode(None).version == inode.version:
+        if self.content.known_inode().version == inode.version:
             cache.fill(inode, start, data)
         return data[offset - start : offset - start + size]
 
@@ -271,7 +272,7 @@ class OpenFile:
         # Let the running uploads finish, and delete their objects, which will never be committed.
         while self._uploads:
             with suppress(OSError, CurveError):
-                await self._undo(await self._wait_for_upload(next(iter(self._uploads))))
+                await self._delete_objects(await self._wait_for_upload(next(iter(self._uploads))))
         # If this mount's client has stopped, the staging files are kept for the next data process.
         if self._metadata.calls.fatal_error is None:
             self._on_dropped(self, failure)
@@ -285,30 +286,33 @@ class OpenFile:
         # The file may have been deleted, or its lock may have been revoked.
         with suppress(OSError):
             reply = await self._metadata.execute(self.ino, SetWriteError(self.ino, error_number))
-            self._record_change(reply.inode, by_the_kernel=False)
+            self._record_change(reply.inode, is_in_page_cache=False)
 
     async def _commit_staging_file(self, staging_file: StagingFile) -> None:
         """Upload and commit one staging file, or journal its data, and then remove it."""
         # This raises EIO if the staging file was inherited from an earlier data process and found to be corrupt.
         staging_file.check_recovered()
         batches = list(_batches_of(staging_file))
-        journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
-        for batch, ranges in enumerate([] if journaled else batches):
-            # Only the first batch can have been started by `upload_if_full`.
-            is_uploading = staging_file in self._uploads
-            slices = await (self._wait_for_upload(staging_file) if is_uploading else self._upload(staging_file, ranges))
-            await self._commit(
-                # The quota for staged writes was reserved when they were admitted; see `admission`.
-                Write(self.ino, slices, staging_file.time, reserved=True),
-                staging_file.request_id(ranges),
-                staging_file.read,
-            )
-            # Record the progress, so that the next data process does not commit this batch again.
-            if batch + 1 < len(batches):
-                _, committed_end = ranges[-1]
-                staging_file.mark_committed(committed_end)
+        is_journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
+        if not is_journaled:
+            for number, ranges in enumerate(batches):
+                await self._commit_batch(staging_file, ranges, is_last=number == len(batches) - 1)
         staging_file.remove()
         self.staging_files.remove(staging_file)
+
+    async def _commit_batch(self, staging_file: StagingFile, ranges: list[tuple[int, int]], *, is_last: bool) -> None:
+        # `upload_if_full` may have started the upload of the first batch.
+        if staging_file in self._uploads:
+            slices = await self._wait_for_upload(staging_file)
+        else:
+            slices = await self._upload(staging_file, ranges)
+        # The quota for staged writes was reserved before they were acknowledged.
+        command = Write(self.ino, slices, staging_file.time, reserved=True)
+        await self._commit(command, staging_file.request_id(ranges), staging_file.read_unverified)
+        # Record the progress, so that the next data process does not commit this batch again.
+        if not is_last:
+            _, committed_end = ranges[-1]
+            staging_file.mark_committed(committed_end)
 
     def _try_journal(self, staging_file: StagingFile, ranges: list[tuple[int, int]]) -> bool:
         """Try to append a small staging file's data to the write-behind journal instead of uploading it now.
@@ -330,7 +334,7 @@ class OpenFile:
         )
         if reply is None or reply.inode is None:
             return False
-        self._record_change(reply.inode, by_the_kernel=True)
+        self._record_change(reply.inode, is_in_page_cache=True)
         if self._cache is not None:
             self._cache.on_journaled(before, reply.inode, parts)
         return True
@@ -346,7 +350,7 @@ class OpenFile:
             del self._uploads[staging_file]
             self._upload_finished.set()
 
-    async def _undo(self, slices: list[Slice]) -> None:
+    async def _delete_objects(self, slices: list[Slice]) -> None:
         await self._objects.delete((self.ino, file_slice) for file_slice in slices)
 
     async def _create_slices(
@@ -357,7 +361,7 @@ class OpenFile:
         parts = [self._create_slice(start, end - start, read, read_into, inline) for start, end in ranges]
         if len(parts) == 1:
             return [await parts[0]]
-        return await gather_or_undo(parts, self._undo)
+        return await gather_or_undo(parts, self._delete_objects)
 
     async def _create_slice(
         self, offset: int, length: int, read: ReadRange, read_into: ReadInto | None, inline: bool
@@ -391,13 +395,13 @@ class OpenFile:
         # because the command may then have been applied.
         if refusal is not None:
             with suppress(CurveError):
-                await self._undo(command.slices)
+                await self._delete_objects(command.slices)
             raise refusal
         if reply.errno:
             self.content.update_inode(reply.inode)
         else:
             # The metaserver chooses the offset of an append, so the kernel's pages do not have that data.
-            self._record_change(reply.inode, by_the_kernel=isinstance(command, Write))
+            self._record_change(reply.inode, is_in_page_cache=isinstance(command, Write))
             if self._cache is not None and read is not None and reply.inode is not None:
                 ranges = [(file_slice.offset, file_slice.end) for file_slice in command.slices]
                 await self._cache.on_written(before, reply.inode, ranges, read)
@@ -410,7 +414,7 @@ class OpenFile:
         crash the kernel resends an unanswered write, which the metaserver recognizes as a duplicate by its FUSE
         `request_id`. Staging and flushing the write would commit it under another ID.
         """
-        read = partial(_part, data, offset)
+        read = partial(_bytes_at, data, offset)
         await self.flush()
         try:
             slices = await self._create_slices(_split_at_chunks(offset, offset + len(data)), read)
@@ -425,7 +429,9 @@ class OpenFile:
             # Try again if another mount has moved the end of the file so that a slice would cross a chunk boundary.
             while True:
                 end = (await self.content.get_inode()).size
-                slices = await self._create_slices(_split_at_chunks(end, end + len(data)), partial(_part, data, end))
+                slices = await self._create_slices(
+                    _split_at_chunks(end, end + len(data)), partial(_bytes_at, data, end)
+                )
                 if await self._commit(Append(self.ino, slices, time), request_id):
                     return
 
@@ -436,8 +442,8 @@ class OpenFile:
             # store.
             with suppress(OSError, CurveError):
                 await self._flush()
-            content = changes_content(command)
-            return self._record_change(await self._execute_until_done(request_id, command), by_the_kernel=content)
+            inode = await self._execute_until_done(request_id, command)
+            return self._record_change(inode, is_in_page_cache=changes_content(command))
 
     async def _execute_until_done(self, request_id: int, command: SetAttributes | Allocate) -> Inode | None:
         """Repeat a command while it replies with EINPROGRESS, as the truncation of a large file does."""
@@ -446,14 +452,13 @@ class OpenFile:
             if not reply.errno:
                 return reply.inode
 
-    def _record_change(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
+    def _record_change(self, inode: Inode | None, *, is_in_page_cache: bool) -> Inode:
         """Take note of the inode that a change by this mount has produced, and return it adjusted for staged writes.
 
-        `by_the_kernel` means that the change created a new content version and that the kernel's cached pages include
-        it.
+        `is_in_page_cache` means that the change has created a new content version that the kernel's pages include.
         """
         assert inode is not None
-        if by_the_kernel:
+        if is_in_page_cache:
             self.kernel_view.on_own_change(inode.version)
         self._on_changed(inode)
         return self.local_view(inode)
@@ -478,7 +483,7 @@ def errno_of(error: Exception) -> int:
     return errno.ENOSPC if full else errno.EIO
 
 
-def _part(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes:
+def _bytes_at(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes:
     """Return `size` bytes at a file offset from `data`, which begins at the file offset `start`."""
     return bytes(data[offset - start : offset - start + size])
 

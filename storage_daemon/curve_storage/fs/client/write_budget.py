@@ -80,15 +80,22 @@ class WriteBudgets:
         application has already written.
         """
         budget = self._budgets[inode.quota_dir]
+        if budget.bytes <= 0:
+            is_granted = await self._wait_for_budget(inode, budget)
+            if not is_granted and may_refuse:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        # Any positive budget admits the whole write, so the budget can become negative.
+        budget.bytes -= length
+
+    async def _wait_for_budget(self, inode: Inode, budget: _Budget) -> bool:
+        """Poll the metaserver until the budget is positive. Return False after a refusal or a timeout."""
         now = self._metadata.clock.monotonic
         # The garbage that the worker has yet to free. Starting at the maximum makes the first reply set the deadline.
         reclaimable = MAX_INT64
         deadline = 0.0
         while budget.bytes <= 0:
             if now() < budget.refused_until:
-                if may_refuse:
-                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-                break
+                return False
             reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir), expected=(errno.ENOSPC,))
             budget.granted = reply.bytes
             budget.inline_bytes = reply.inline_bytes
@@ -99,8 +106,8 @@ class WriteBudgets:
                 continue
             if reply.bytes:
                 break
-            # The budget is empty. The timeout starts again whenever the worker has freed something.
-            if reply.reclaimable < reclaimable:
+            has_worker_progressed = reply.reclaimable < reclaimable
+            if has_worker_progressed:
                 deadline = now() + MAX_WAIT_SECONDS
             reclaimable = reply.reclaimable
             if now() >= deadline:
@@ -109,12 +116,9 @@ class WriteBudgets:
                     quota_dir=inode.quota_dir,
                     reclaimable_bytes=reclaimable,
                 )
-                if may_refuse:
-                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-                break
+                return False
             await asyncio.sleep(_POLL_SECONDS)
-        # Any positive budget admits the whole write, so the budget can become negative.
-        budget.bytes -= length
+        return True
 
     def keeps_small_files(self, inode: Inode | None) -> bool:
         """Return whether data that ends within the first INLINE_LIMIT bytes of a file may be stored inline."""

@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.fs.maintenance import policy
-from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
-from curve_storage.fs.maintenance.policy import Conditions
+from curve_storage.fs.maintenance.compactor import Chunk, Compactor, load_chunk
+from curve_storage.fs.maintenance.policy import Conditions, Plan
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.write_budgets import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
@@ -54,7 +54,7 @@ _log = logs.get("fs-worker")
 
 
 class _Examination(NamedTuple):
-    """The state in which a chunk was last left alone, and the monotonic time until which that result is used.
+    """The state in which a chunk was last skipped, and the monotonic time until which that result is used.
 
     The result also ends when the store has `awaited_space` free bytes.
     """
@@ -152,14 +152,14 @@ class ChunkScanner:
             return True
         # The file is deleted, and garbage collection will free all of it.
         if not (inode.links or inode.open_unlinked or inode.trash_links):
-            self._leave_alone(changed, conditions)
+            self._skip_for_now(changed, conditions)
         # A mount with a lease on the file changes it locally. Loading the slices would make it give the lease back and
         # slow it down, which is worthwhile only if space is short.
         elif not inode.lease or conditions.short_of_space:
             try:
                 return await self._examine(changed, inode, conditions)
             except Corruption as error:
-                self._leave_alone(changed, conditions)
+                self._skip_for_now(changed, conditions)
                 metrics.COMPACTIONS.labels(self._name, "corrupt").inc()
                 _log.error("a chunk has unreadable data and is not compacted", filesystem=self._name, reason=str(error))
         return False
@@ -174,30 +174,37 @@ class ChunkScanner:
         # Rewriting shared slices stores their data twice, but still lowers the file's charge. A snapshot must not make
         # writes fail for lack of quota, so in that case the slices are treated as unshared.
         shared = set[int]() if wastes_quota else chunk.shared
-        if (plan := policy.choose(chunk.slices, effective, shared=shared)) is None:
-            # Nothing is to be done now. Ask again as if the chunk were idle and unshared: either can come about without
-            # a write that would put it back on the list, so it must stay listed if there would be work then.
-            finished = policy.choose(chunk.slices, conditions._replace(idle=True)) is None
-            if not finished:
-                self._leave_alone(changed, conditions, is_shared=bool(shared))
-            if not conditions.short_of_space:
-                await asyncio.sleep(min(_MAX_PAUSE, _PAUSE_PER_EXAMINATION * (self._now() - started)))
-            return finished
+        if (plan := policy.choose(chunk.slices, effective, shared=shared)) is not None:
+            await self._compact(changed, chunk, plan, conditions=conditions, effective=effective)
+            # One compaction may not be enough, so the chunk stays listed until a later scan finds nothing left to do.
+            return False
+        # Nothing is to be done now. Ask again as if the chunk were idle and unshared: either can come about without a
+        # write that would put it back on the list, so it must stay listed if there would be work then.
+        may_need_work_later = policy.choose(chunk.slices, conditions._replace(idle=True)) is not None
+        if may_need_work_later:
+            self._skip_for_now(changed, conditions, is_shared=bool(shared))
+        if not conditions.short_of_space:
+            await asyncio.sleep(min(_MAX_PAUSE, _PAUSE_PER_EXAMINATION * (self._now() - started)))
+        return not may_need_work_later
+
+    async def _compact(
+        self, changed: ChangedChunk, chunk: Chunk, plan: Plan, *, conditions: Conditions, effective: Conditions
+    ) -> None:
+        """Carry out a plan, or only what needs no space if the store lacks that. `effective` led to the plan."""
         # The old and the new objects exist together for a while. Only an urgent compaction may use all free space.
         needed = plan.rewritten_bytes * (1 if conditions.short_of_space else 2)
-        if needed > await self._compactor.free_bytes(inode.ino):
-            # Slices that are hidden completely can still be dropped. That stores nothing twice, so `shared` is moot.
-            plan = policy.choose(chunk.slices, effective, max_bytes=0)
-        if plan is None:
-            self._leave_alone(changed, conditions, awaited_space=needed)
+        affordable_plan: Plan | None = plan
+        if needed > await self._compactor.free_bytes(changed.ino):
+            # Slices that are hidden completely can still be dropped, even shared ones, because that writes nothing.
+            affordable_plan = policy.choose(chunk.slices, effective, max_bytes=0)
+        if affordable_plan is None:
+            self._skip_for_now(changed, conditions, awaited_space=needed)
             metrics.COMPACTIONS.labels(self._name, "no_space").inc()
-        elif await self._compactor.execute(chunk, plan):
+        elif await self._compactor.execute(chunk, affordable_plan):
             metrics.COMPACTIONS.labels(self._name, "done").inc()
-            metrics.REWRITTEN.labels(self._name).inc(plan.rewritten_bytes)
+            metrics.REWRITTEN.labels(self._name).inc(affordable_plan.rewritten_bytes)
         else:
             metrics.COMPACTIONS.labels(self._name, "conflict").inc()
-        # One compaction may not be enough, so the chunk stays listed until a later scan finds nothing left to do.
-        return False
 
     async def _wastes_quota(self, inode: Inode) -> bool:
         """Return whether a file is sparse, so that its hidden bytes count towards a quota, which is nearly used up.
@@ -208,9 +215,11 @@ class ChunkScanner:
         if inode.stored_bytes >= inode.size and not inode.preallocated:
             return False
         usage = (await self._metadata.query(inode.ino, GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
-        return usage is not None and 0 < usage.max_bytes * _NEAR_QUOTA_PERCENT <= usage.bytes * 100
+        if usage is None or usage.max_bytes <= 0:
+            return False
+        return usage.bytes * 100 >= usage.max_bytes * _NEAR_QUOTA_PERCENT
 
-    def _leave_alone(
+    def _skip_for_now(
         self, changed: ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64, is_shared: bool = False
     ) -> None:
         """Remember that a chunk was not compacted, so that scans skip it for now. See `_Examination`."""

@@ -106,10 +106,10 @@ class Maintainer:
         self._number = partition_ino >> INO_BITS
         self._readings = readings
         self._reported_totals: dict[int, PartitionTotals] | None = None
-        self._unused_names: set[bytes] = set()
+        self._unused_in_last_round: set[bytes] = set()
         self._directories: list[QuotaDirectory] = []
         # The quota directories whose writes were refused at the last measurement, so that each is logged once.
-        self._refused: set[int] = set()
+        self._refused_directories: set[int] = set()
         self._cluster = cluster
         self._session = session
         self._name = session.filesystem.name
@@ -120,7 +120,7 @@ class Maintainer:
         self._stores = StoreTasks(cluster, session, compactor)
         self._space = SpaceReply()
         # The urgent quota directories that have deleted files, whose space their writes may be waiting for.
-        self._waiting: list[int] = []
+        self._awaiting_deletion: list[int] = []
         self._changed_at = cluster.clock.monotonic()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
@@ -221,9 +221,9 @@ class Maintainer:
         # A creation adds the referral before the directory, so release a name only if it was unused in the previous
         # round too. Releasing it earlier would be safe, because `release_name` first revokes the name in this
         # partition, which fails if the directory exists by then. But the creation would have to start again.
-        for name in sorted(unused & self._unused_names):
+        for name in sorted(unused & self._unused_in_last_round):
             await referrals.release_name(metadata, name)
-        self._unused_names = unused
+        self._unused_in_last_round = unused
 
     async def _refresh_space(self) -> None:
         """Read the space usage, and start a separate scan for each quota directory that urgently needs space."""
@@ -232,7 +232,7 @@ class Maintainer:
         if self._space.usage != previous.usage:
             self._changed_at = self._cluster.clock.monotonic()
         self._scanner.update_space(self._space)
-        self._waiting = garbage.find_waiting(self._space)
+        self._awaiting_deletion = garbage.find_waiting(self._space)
         self._readings.space[self._number] = self._space
         metrics.record_space(self._name, combine(list(self._readings.space.values())))
         self._urgent_scans = {quota_dir: task for quota_dir, task in self._urgent_scans.items() if not task.done()}
@@ -246,7 +246,7 @@ class Maintainer:
         self._directories = current
         refused = {each.quota_dir for each in self._space.directories if each.refused}
         for each in current:
-            if each.ino in refused and each.ino not in self._refused:
+            if each.ino in refused and each.ino not in self._refused_directories:
                 _log.warning(
                     "writes to a quota directory fail, because the object store is nearly full and the directory takes "
                     "more than its size together with its snapshots",
@@ -255,7 +255,7 @@ class Maintainer:
                     claim=each.labels.get(CLAIM_LABEL, ""),
                     hint="Delete some of its snapshots or clones, or enlarge the store",
                 )
-        self._refused = refused
+        self._refused_directories = refused
 
     async def _scan_while_urgent(self, quota_dir: int) -> None:
         await repeat(
@@ -279,7 +279,11 @@ class Maintainer:
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
             deleted = await garbage.collect_batch(
-                self._session, self._partition_ino, early=early, waiting=self._waiting, is_paced=self._is_deletion_paced
+                self._session,
+                self._partition_ino,
+                early=early,
+                waiting=self._awaiting_deletion,
+                is_paced=self._is_deletion_paced,
             )
             note_progress()
             if deleted is not None:

@@ -320,7 +320,7 @@ async def test_only_large_reads_share_the_memory_of_a_downloaded_object(world: A
     objects = world.mount(1).files.objects
     data = random.Random(3).randbytes(OBJECT_SIZE)
     file_slice = await objects.write(world.node, 0, OBJECT_SIZE, lambda offset, size: data[offset : offset + size])
-    objects.read_ahead(world.node, file_slice, 0, OBJECT_SIZE, evict_unread=True)
+    objects.downloads.read_ahead(world.node, file_slice, 0, OBJECT_SIZE, evict_unread=True)
     first, second, small = [
         await objects.read(world.node, file_slice, start, end)
         for start, end in ((0, MiB), (MiB, 2 * MiB), (2 * MiB, 2 * MiB + PIECE_SIZE))

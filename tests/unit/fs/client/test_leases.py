@@ -116,7 +116,8 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
     await other.make(work, b"winner")
     if refused_before_crash:
         (lease,) = one.behind._leases.all
-        lease._abandoned = True  # The journal stays, as it does while the kernel still waits for a reply.
+        # The journal stays, as it does while the kernel still waits for a reply.
+        lease._unanswered.was_any_cancelled = True
         one.link.up.set()
         await lease.release()
     one.behind.stop()

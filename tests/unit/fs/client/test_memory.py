@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.client import background
-from curve_storage.fs.client.data.object_io import READ_AHEAD_IDLE_SECONDS
+from curve_storage.fs.client.data.read_ahead import READ_AHEAD_IDLE_SECONDS
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fuse.request import Request
 from curve_storage.units import KiB, MiB
@@ -30,7 +30,7 @@ async def start_sequential_reader(world: Any) -> Any:
     await reader.open(os.O_RDONLY)
     for offset in (0, STEP):
         await reader.files.read(world.node, offset, STEP, 0)
-    assert await asyncio.gather(*reader.files.objects._blocks.values())
+    assert await asyncio.gather(*[each.task for each in reader.files.objects.downloads._blocks.values()])
     return reader
 
 
@@ -38,7 +38,7 @@ async def test_read_ahead_is_kept_while_the_reader_continues(world: Any) -> None
     reader = await start_sequential_reader(world)
     gets = gets_of(reader)
     for offset in range(2 * STEP, 6 * STEP, STEP):
-        reader.files.objects.evict_unwanted()
+        reader.files.objects.downloads.evict_unwanted()
         await reader.files.read(world.node, offset, STEP, 0)
     assert not gets
 
@@ -46,7 +46,7 @@ async def test_read_ahead_is_kept_while_the_reader_continues(world: Any) -> None
 async def test_slow_reader_downloads_only_what_it_reads(world: Any) -> None:
     reader = await start_sequential_reader(world)
     gets = gets_of(reader)
-    reader.files.objects.cancel_read_ahead(world.node)
+    reader.files.objects.downloads.cancel(world.node)
     reader.files.files[world.node].content._read_at -= READ_AHEAD_IDLE_SECONDS
     await reader.files.read(world.node, 2 * STEP, STEP, 0)
     assert 0 < sum(length for _, length in gets) < MiB / 4
@@ -60,7 +60,7 @@ async def test_read_ahead_is_freed_although_the_file_stays_open(
     reader = await start_sequential_reader(world)
     background.BackgroundTasks(reader.files).start(read_only=read_only)
     try:
-        await until(lambda: not reader.files.objects._blocks)
+        await until(lambda: not reader.files.objects.downloads._blocks)
         assert await reader.read() == bytes(MiB)
     finally:
         reader.files._tasks.cancel()

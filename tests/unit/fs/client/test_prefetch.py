@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from curve_storage.fs.client.data.object_io import MAX_PREFETCH_BUDGET
+from curve_storage.fs.client.data.read_ahead import MAX_PREFETCH_CREDIT
 from curve_storage.fs.protocol.model import PIECE_SIZE
 from tests.unit.fs.client.test_cache import gets_of
 
@@ -15,19 +15,19 @@ async def test_small_files_are_prefetched_only_while_they_are_read(world: Any) -
     size = 4 * PIECE_SIZE
     objects = mount.files.objects
     gets = gets_of(mount)
-    burst = MAX_PREFETCH_BUDGET // size
+    burst = MAX_PREFETCH_CREDIT // size
     slices = [await objects.write(world.node, 0, size, lambda _, length: bytes(length)) for _ in range(2 * burst)]
 
     async def count_prefetched(*, read: bool) -> int:
         count = 0
         for each in slices:
             gets.clear()
-            objects.prefetch(world.node, each)
-            await asyncio.gather(*objects._blocks.values())
+            objects.downloads.prefetch(world.node, each)
+            await asyncio.gather(*[each.task for each in objects.downloads._blocks.values()])
             count += len(gets)
             if read:
                 await objects.read(world.node, each, 0, size)
-            objects.cancel_read_ahead(world.node)
+            objects.downloads.cancel(world.node)
         return count
 
     assert await count_prefetched(read=True) == len(slices)

@@ -116,11 +116,11 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
     await other.files.sync(work)
     files = [await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes]
     one.files.prefetch(files)
-    await asyncio.wait(one.files.objects._blocks.values())
+    await asyncio.wait([each.task for each in one.files.objects.downloads._blocks.values()])
     assert len(store.gets) == 128
     for number, node in enumerate(nodes):
         assert await one.get(node) == content(number, 20 * KiB)
-    assert len(store.gets) == len(nodes) and not one.files.objects._blocks
+    assert len(store.gets) == len(nodes) and not one.files.objects.downloads._blocks
 
 
 async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Process, other: Process) -> None:
@@ -129,10 +129,10 @@ async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Proc
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(128)]
     await other.files.sync(work)
     one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes])
-    await asyncio.wait(objects._blocks.values())
+    await asyncio.wait([each.task for each in objects.downloads._blocks.values()])
     large = await objects.write(1000, 0, 12 * MiB, lambda _, size: bytes(size))
-    objects.read_ahead(1000, large, 0, 12 * MiB, evict_unread=False)
-    assert sum(ino == 1000 for ino, _ in objects._blocks) == 3
+    objects.downloads.read_ahead(1000, large, 0, 12 * MiB, evict_unread=False)
+    assert sum(ino == 1000 for ino, _ in objects.downloads._blocks) == 3
     objects.stop()
 
 
@@ -141,16 +141,16 @@ async def test_prefetch_skips_the_large_object_of_a_truncated_file(one: Process,
     await other.files.flush_and_execute(0, SetAttributes(node, 1, size=100))
     await other.files.sync(node)
     one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0))])
-    assert not one.files.objects._blocks
+    assert not one.files.objects.downloads._blocks
 
 
 async def test_read_survives_the_cancellation_of_the_read_ahead_that_it_awaits(one: Process) -> None:
     objects = one.files.objects
     stored = await objects.write(1000, 0, MiB, lambda _, size: b"x" * size)
-    objects.read_ahead(1000, stored, 0, MiB, evict_unread=True)
+    objects.downloads.read_ahead(1000, stored, 0, MiB, evict_unread=True)
     reading = asyncio.create_task(objects.read(1000, stored, 0, 3))
     await asyncio.sleep(0)
-    objects.cancel_read_ahead(1000)
+    objects.downloads.cancel(1000)
     assert await reading == b"xxx"
 
 

@@ -232,10 +232,10 @@ async def test_closing_a_file_does_not_cancel_a_read_of_its_clone(trees: Trees) 
     objects = trees.files.objects
     ((_, original),) = (await load_chunk(trees.metadata, source, 0)).slices
     ((_, borrowed),) = (await load_chunk(trees.metadata, clone, 0)).slices
-    objects.read_ahead(source, original, 0, BLOCK, evict_unread=False)
+    objects.downloads.read_ahead(source, original, 0, BLOCK, evict_unread=False)
     reading = asyncio.create_task(objects.read(clone, borrowed, 0, BLOCK))
     await asyncio.sleep(0)
-    objects.cancel_read_ahead(source)
+    objects.downloads.cancel(source)
     assert await asyncio.gather(reading, return_exceptions=True) == [await objects.read(source, original, 0, BLOCK)]
 
 

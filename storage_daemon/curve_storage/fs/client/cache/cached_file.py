@@ -88,6 +88,39 @@ def estimate_disk_usage(size: int) -> int:
     return sum(length + -length % _PAGE for length in (size, _checksum_offset(align_up(size))))
 
 
+class _ChecksumDigest:
+    """A digest of all checksums in a checksum file, which is updated by reading only the pages that have changed.
+
+    It is the exclusive or of the digests of the file's pages.
+    """
+
+    def __init__(self, descriptor: int, *, is_empty: bool) -> None:
+        self._descriptor = descriptor
+        self._page_digests: dict[int, int] | None = {} if is_empty else None
+        """The digest of each page, or None if the file has not been read yet."""
+        self._changed_pages: set[int] = set()
+        self._total = 0
+
+    def on_written(self, position: int, length: int) -> None:
+        """Record that `length` bytes are written at a position of the checksum file."""
+        start = position - _HEADER.size
+        self._changed_pages.update(range(start // _PAGE, (start + length - 1) // _PAGE + 1))
+
+    def compute(self) -> int:
+        if self._page_digests is None:
+            checksum_bytes = os.fstat(self._descriptor).st_size - _HEADER.size
+            self._page_digests = {}
+            self._changed_pages = set(range((checksum_bytes + _PAGE - 1) // _PAGE))
+        for page in self._changed_pages:
+            self._total ^= self._page_digests.pop(page, 0)
+            # Trailing zeros stand for absent pieces, and must not make the digest depend on the file's length.
+            if significant := os.pread(self._descriptor, _PAGE, _HEADER.size + page * _PAGE).rstrip(b"\0"):
+                self._page_digests[page] = _digest(page.to_bytes(8) + significant)
+                self._total ^= self._page_digests[page]
+        self._changed_pages.clear()
+        return self._total
+
+
 class CachedFile:
     """A cached file and its checksums. Methods raise OSError.
 
@@ -115,12 +148,7 @@ class CachedFile:
         self.foreign = not new and mount != owner.mount
         self._mount = owner.mount
         self._name = f"{owner.filesystem} {path.name}"
-        self._digests: dict[int, int] | None = {} if new else None
-        """The digest of each page of checksums, or None if they have not been computed yet."""
-        self._changed: set[int] = set()
-        """The pages of checksums that have been written since their digests were computed."""
-        self._total = 0
-        """The exclusive or of the digests of all pages."""
+        self._checksum_digest = _ChecksumDigest(self._sums, is_empty=new)
 
     def __del__(self, close: Callable[[int], None] = os.close) -> None:
         for file in (self.descriptor, self._sums):
@@ -195,8 +223,7 @@ class CachedFile:
         return size
 
     def _write_checksums(self, offset: int, sums: bytes) -> None:
-        at = _checksum_offset(offset) - _HEADER.size
-        self._changed.update(range(at // _PAGE, (at + len(sums) - 1) // _PAGE + 1))
+        self._checksum_digest.on_written(_checksum_offset(offset), len(sums))
         _write(self._sums, sums, _checksum_offset(offset))
 
     def set_stamp(self, stamp: ContentStamp) -> None:
@@ -218,21 +245,8 @@ class CachedFile:
         self._file_digest = digest
 
     def _file_digest_of(self, stamp: ContentStamp) -> int:
-        """Return the digest of the file's identity, a stamp and all checksums. Only changed pages are read again."""
-        if self._digests is None:
-            checksum_bytes = os.fstat(self._sums).st_size - _HEADER.size
-            pages = (checksum_bytes + _PAGE - 1) // _PAGE
-            self._digests = {}
-            self._changed = set(range(pages))
-            self._total = 0
-        for page in self._changed:
-            self._total ^= self._digests.pop(page, 0)
-            # Trailing zeros stand for absent pieces, and must not make the digest depend on the file's length.
-            if significant := os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE).rstrip(b"\0"):
-                self._digests[page] = _digest(page.to_bytes(8) + significant)
-                self._total ^= self._digests[page]
-        self._changed.clear()
-        return _digest(f"{self._name} {tuple(stamp)} {self._total}".encode())
+        """Return the digest of the file's identity, a stamp and all checksums."""
+        return _digest(f"{self._name} {tuple(stamp)} {self._checksum_digest.compute()}".encode())
 
     def adopt(self, stamp: ContentStamp) -> bool:
         """Take over a cache file that an earlier mount has left, and return whether it is usable.
@@ -251,6 +265,7 @@ class CachedFile:
         `ranges` must be everything that differs from the cached version, because all other pieces are kept as they are.
         This is therefore used only for a write. The stamp changes last, when all pieces match it.
         """
+        may_read_back = len(ranges) <= _MAX_MERGED_RANGES
         for start, end in ranges:
             # The pieces from `low` to `high` are overwritten completely. The last piece of the file may be short. With
             # pieces of 64 KiB, a write from 100 to 300 KiB replaces 128 to 256, and is merged into the pieces at 64 and
@@ -262,17 +277,17 @@ class CachedFile:
             # The rest of the range covers only a part of the piece at either end.
             for first, last in {(start, low), (max(low, high), end)}:
                 if first < last:
-                    self._merge(first, read(first, last - first), stamp.size, len(ranges) <= _MAX_MERGED_RANGES)
+                    self._merge(first, read(first, last - first), stamp.size, may_read_back=may_read_back)
         self.set_stamp(stamp)
 
-    def _merge(self, offset: int, data: bytes, size: int, worth_it: bool) -> None:
+    def _merge(self, offset: int, data: bytes, size: int, *, may_read_back: bool) -> None:
         """Write data that covers only part of one checksummed piece, and recompute that piece's checksum.
 
-        The piece is marked as absent instead if its other bytes are not cached intact, or if `worth_it` is false
-        because the write has too many ranges to read a piece back for each. `size` is the file's new size.
+        The piece is marked as absent instead if its other bytes are not cached intact, or without `may_read_back`,
+        when the write has too many ranges to read a piece for each. `size` is the file's new size.
         """
         first = align_down(offset)
-        if worth_it:
+        if may_read_back:
             length = min(PIECE_SIZE, size - first)
             (checksum,) = self._read_checksums(first, first + 1)
             # `self.stamp` is still the old one. A piece beyond the old end of the file consists of zeros, unless an

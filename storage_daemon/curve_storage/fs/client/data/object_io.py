@@ -1,16 +1,11 @@
-"""Write and read the objects of slices, with checksums or encryption, read-ahead, and retries during outages.
+"""Write and read the objects of slices, with checksums or encryption, and with retries during outages.
 
-A slice's data is stored as objects of up to OBJECT_SIZE bytes, which are also called its *blocks*. Blocks are
-downloaded into memory in advance in two cases: *read-ahead* follows a sequential reader within one file, and
-*prefetching* loads small files that have not been opened yet. Both share one memory limit.
+A *slice* is a written range of a file. Its data is stored as objects of up to OBJECT_SIZE bytes, which are also called
+its *blocks*. An *inline* slice contains its data instead of naming objects, and a slice with neither is a hole.
 
-A *slice* is a written range of a file. Its objects are uploaded first, and become part of the file when the caller
-commits the slice at the metaserver. Until then they are *uncommitted*, and the mount reports the oldest of them so that
-they are not deleted as orphans. An *inline* slice contains its data instead of naming objects, and a slice with neither
-is a hole. A mount may record a change in its local write-behind *journal*, and send it to the metaserver later.
-
-A coroutine may be started here without an asyncio task (see `aio.eager`). It calls `eager.ensure_task` before it uses a
-store, because timeouts need a task.
+The objects are uploaded first, and become part of the file when the caller commits the slice at the metaserver. Until
+then they are *uncommitted*, and the mount reports the oldest of them so that they are not deleted as orphans. A mount
+may also record a commit in its local *journal*, and send it to the metaserver later.
 
 A file system can have several stores, and all objects of a slice go to the same one. What is repeated after a failed
 upload therefore depends on how many stores are writable:
@@ -18,8 +13,8 @@ upload therefore depends on how many stores are writable:
 - With one store, only the failed object is uploaded again.
 - With several, the whole slice starts again in the next store. If none is available, that round is repeated.
 
-Prefetching guesses, so it has a *budget* of bytes. Each prefetch spends its size, and reading the slice earns that back
-with a bonus. Prefetching therefore stops by itself when its downloads go unused.
+A coroutine may be started here without an asyncio task. It calls `eager.ensure_task` before it uses a store, because
+timeouts need a task.
 """
 
 from __future__ import annotations
@@ -27,7 +22,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import mmap
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
@@ -40,6 +34,7 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
 from curve_storage.fs.client.cipher import MessageCipher
+from curve_storage.fs.client.data.read_ahead import ReadAheadCache
 from curve_storage.fs.client.data.slice_ranges import read_directly, read_from_store
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
@@ -52,24 +47,7 @@ from curve_storage.units import KiB, MiB
 T = TypeVar("T")
 ReadInto = Callable[[int, memoryview], bytes]
 """Fills a buffer with a file's bytes from an offset, and in a plain file system returns their `encode_checksums`."""
-_BlockKey = tuple[int, str]
-"""A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
 _MAX_CONCURRENT_UPLOADS: Final = 6
-_MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
-"""The memory limit, in bytes, for objects that are downloaded before an application reads them (read-ahead)."""
-_MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
-"""The minimum bytes that an object counts towards _MAX_READ_AHEAD_BYTES. This limits concurrent downloads too."""
-READ_AHEAD_IDLE_SECONDS: Final = 30.0
-"""Seconds for which a sequential reader can pause before its read-ahead may be freed from memory."""
-MAX_PREFETCH_BUDGET: Final = 12 * MiB
-"""The most bytes of small files that are prefetched before any of them is read."""
-_BUDGET_PER_USED_BYTE: Final = 1.5
-"""The budget that each byte of a prefetched slice earns when any part of the slice is first read.
-
-Prefetching therefore continues at full speed if two thirds of the slices are used.
-"""
-_BUDGET_PER_MISSED_BYTE: Final = 0.125
-"""The budget that each byte of an on-demand download earns, so that prefetching can resume after it has stopped."""
 SPACE_WAIT_SECONDS: Final = 30.0
 """Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _MAX_UNBUFFERED_BYTES: Final = MiB
@@ -104,16 +82,16 @@ def object_names(slices: Iterable[tuple[int, Slice]]) -> dict[int, list[str]]:
     return names
 
 
-def encode_object(data: bytes, message: MessageCipher | None, offset: int) -> tuple[bytes, bytes]:
+def encode_object(data: bytes, cipher: MessageCipher | None, offset: int) -> tuple[bytes, bytes]:
     """Prepare a part of a slice for upload, and return the object's content and its checksums.
 
     With a cipher, the data is encrypted for its `offset` in the slice, and there are no checksums.
     """
-    return (data, encode_checksums(data)) if message is None else (message.encrypt(data, offset), b"")
+    return (data, encode_checksums(data)) if cipher is None else (cipher.encrypt(data, offset), b"")
 
 
 def _read_and_encrypt(
-    read_into: ReadInto, start: int, size: int, message: MessageCipher, offset: int, output: memoryview
+    read_into: ReadInto, start: int, size: int, cipher: MessageCipher, offset: int, output: memoryview
 ) -> bytes:
     """Fill a buffer with the object for `size` bytes at the file offset `start`, which is `offset` in their slice.
 
@@ -123,7 +101,7 @@ def _read_and_encrypt(
     for at in range(0, size, _ENCRYPTION_STEP):
         part = scratch[: size - at]
         read_into(start + at, part)
-        message.encrypt_into(part, offset + at, output[encrypted_size(at) : encrypted_size(at + len(part))])
+        cipher.encrypt_into(part, offset + at, output[encrypted_size(at) : encrypted_size(at + len(part))])
     return b""
 
 
@@ -135,32 +113,23 @@ class SliceStore:
 
     Attributes:
         healthy: Whether the most recent upload succeeded. Only then may close(2) leave an upload to the background.
+        downloads: The objects that have been requested in advance, which `read` uses.
     """
 
     def __init__(self, stores: StoreSet, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
         self.stores = stores
         self.healthy = False
+        self.downloads = ReadAheadCache(self._get)
         self._session = metadata.session
         self._calls = metadata.calls
         self._metadata = metadata
         self._stall = stall
         # The number of the newest slice's objects. The generation is in its high bits.
-        self._count = generation << OBJECT_COUNTER_BITS
+        self._last_number = generation << OBJECT_COUNTER_BITS
         self._uncommitted: set[int] = set()
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
-        self._idle: asyncio.TimerHandle | None = None
-        self._blocks: OrderedDict[_BlockKey, asyncio.Task[memoryview]] = OrderedDict()
-        """The running and finished downloads of read-ahead and prefetching, least recently used first."""
-        self._costs: dict[_BlockKey, int] = {}
-        """The bytes that each read-ahead block counts towards _MAX_READ_AHEAD_BYTES."""
-        self._consumed: set[_BlockKey] = set()
-        """The read-ahead blocks that have been read to their end."""
-        self._wanted: set[_BlockKey] = set()
-        """The blocks that `read_ahead` has asked for since the last call of `evict_unwanted`."""
-        self._prefetched: set[_BlockKey] = set()
-        """The blocks that `prefetch` has requested and that have not been read yet."""
-        self._prefetch_budget = float(MAX_PREFETCH_BUDGET)
+        self._free_buffers_timer: asyncio.TimerHandle | None = None
 
     @property
     def oldest_uncommitted(self) -> int:
@@ -169,16 +138,16 @@ class SliceStore:
         Objects that its existing journal entries refer to do not count, so a mount must send its journals before it
         reports this number.
         """
-        return min(self._uncommitted, default=self._count + 1)
+        return min(self._uncommitted, default=self._last_number + 1)
 
     def allocate(self, store: int, compaction: int = 0) -> SliceObjects:
         """Return the identity of a new slice's objects, which count as uncommitted until `release` or `delete`.
 
         `compaction` is 0 unless the maintenance worker is rewriting older slices (see `SliceObjects`).
         """
-        self._count += 1
-        self._uncommitted.add(self._count)
-        return SliceObjects(self._session, self._count, compaction=compaction, store=store)
+        self._last_number += 1
+        self._uncommitted.add(self._last_number)
+        return SliceObjects(self._session, self._last_number, compaction=compaction, store=store)
 
     def release(self, slices: Iterable[Slice]) -> None:
         """Stop tracking these slices' objects as uncommitted, after they were committed, journaled or given up."""
@@ -186,15 +155,15 @@ class SliceStore:
 
     def inline_slice(self, offset: int, data: bytes) -> Slice:
         """Return a slice that keeps data in the metadata, encrypted if the file system is."""
-        if (message := self.stores.new_slice_cipher()) is None:
+        if (cipher := self.stores.new_slice_cipher()) is None:
             return Slice(offset, len(data), None, data)
-        return Slice(offset, len(data), None, message.encrypt(data), message.salt)
+        return Slice(offset, len(data), None, cipher.encrypt(data), cipher.salt)
 
     def read_inline(self, file_slice: Slice) -> bytes | memoryview:
         """Return the plaintext of a slice that has inline data. Raises Corruption."""
-        if (message := self.stores.cipher_of(file_slice)) is None:
+        if (cipher := self.stores.cipher_of(file_slice)) is None:
             return file_slice.data
-        if (data := message.decrypt(file_slice.data, 0, file_slice.length)) is None:
+        if (data := cipher.decrypt(file_slice.data, 0, file_slice.length)) is None:
             raise Corruption(
                 "cannot decrypt file data that the metaservers store: it fails authentication, so it is corrupt",
                 where=self.stores.filesystem.name,
@@ -211,12 +180,12 @@ class SliceStore:
         thread. Their errors are propagated, as is NoSpace. If all stores are full but free space is expected, the
         upload waits for up to SPACE_WAIT_SECONDS.
         """
-        attempt = partial(self._write, ino, offset, length, read, read_into)
+        attempt = partial(self._write_to_store, ino, offset, length, read, read_into)
         deadline = None
         backoff = Backoff(0.1, 1.0)
         while True:
             with suppress(NoSpace):
-                return await self._upload(attempt)
+                return await self._upload_to_any_store(attempt)
             now = self._metadata.clock.monotonic()
             deadline = deadline or now + SPACE_WAIT_SECONDS
             # Report the full store. The reply says whether space is about to be freed.
@@ -224,9 +193,9 @@ class SliceStore:
                 break
             await asyncio.sleep(backoff.next())
         # The worker may have freed the last garbage since the previous attempt.
-        return await self._upload(attempt)
+        return await self._upload_to_any_store(attempt)
 
-    async def _upload(self, attempt: Callable[[int], Awaitable[Slice]]) -> Slice:
+    async def _upload_to_any_store(self, attempt: Callable[[int], Awaitable[Slice]]) -> Slice:
         """Run an attempt of `StoreSet.upload` until a store is available. Raises NoSpace or the attempt's error."""
 
         async def try_stores() -> Slice:
@@ -238,7 +207,7 @@ class SliceStore:
 
         return await self._with_retries(try_stores)
 
-    async def _write(
+    async def _write_to_store(
         self,
         ino: int,
         offset: int,
@@ -248,7 +217,7 @@ class SliceStore:
         store: int,
     ) -> Slice:
         """Upload a range of a file to one store. If any of its objects fails, try to delete the others."""
-        message = self.stores.new_slice_cipher()
+        cipher = self.stores.new_slice_cipher()
         objects = self.allocate(store)
 
         async def put(block: int) -> bytes:
@@ -257,11 +226,11 @@ class SliceStore:
             size = min(OBJECT_SIZE, length - block * OBJECT_SIZE)
             async with self._uploads:
                 if read_into is not None and size > _MAX_UNBUFFERED_BYTES:
-                    if message is None:
+                    if cipher is None:
                         return await self._put_large(store, name, size, partial(read_into, start))
-                    fill = partial(_read_and_encrypt, read_into, start, size, message, block * OBJECT_SIZE)
+                    fill = partial(_read_and_encrypt, read_into, start, size, cipher, block * OBJECT_SIZE)
                     return await self._put_large(store, name, encrypted_size(size), fill)
-                data, checksums = encode_object(read(start, size), message, block * OBJECT_SIZE)
+                data, checksums = encode_object(read(start, size), cipher, block * OBJECT_SIZE)
                 await self._with_retries(lambda: self._put(store, name, data))
                 return checksums
 
@@ -272,21 +241,21 @@ class SliceStore:
             self._uncommitted.discard(objects.number)
             raise
         objects = replace(objects, checksums=b"".join(checksums))
-        return Slice(offset, length, objects, salt=message.salt if message else b"")
+        return Slice(offset, length, objects, salt=cipher.salt if cipher else b"")
 
     async def upload_inline(self, ino: int, file_slice: Slice) -> Slice:
         """Upload a slice's inline data and return an equivalent slice that refers to the object. Raises NoSpace.
 
         This is for the data of a small file that close(2) has left in the journal, before that entry is sent.
         """
-        return await self._upload(partial(self._write_inline, ino, file_slice))
+        return await self._upload_to_any_store(partial(self._write_inline, ino, file_slice))
 
     async def _write_inline(self, ino: int, file_slice: Slice, store: int) -> Slice:
         # Unlike `allocate`, this does not track the object as uncommitted, because its write is already in a journal.
-        self._count += 1
+        self._last_number += 1
         # Data with a salt is already encrypted and authenticated, and is uploaded as it is.
         checksums = b"" if file_slice.salt else encode_checksums(file_slice.data)
-        objects = SliceObjects(self._session, self._count, checksums, store=store)
+        objects = SliceObjects(self._session, self._last_number, checksums, store=store)
         async with self._uploads:
             await self._with_retries(lambda: self._put(store, objects.name(ino, 0), file_slice.data))
         return Slice(file_slice.offset, file_slice.length, objects, salt=file_slice.salt)
@@ -321,9 +290,9 @@ class SliceStore:
         # Reuse the buffer only if there was no retry, because an abandoned attempt may still be reading it.
         if attempts == 1:
             self._buffers.append(buffer)
-            if self._idle is not None:
-                self._idle.cancel()
-            self._idle = asyncio.get_running_loop().call_later(_BUFFER_IDLE_SECONDS, self._buffers.clear)
+            if self._free_buffers_timer is not None:
+                self._free_buffers_timer.cancel()
+            self._free_buffers_timer = asyncio.get_running_loop().call_later(_BUFFER_IDLE_SECONDS, self._buffers.clear)
         return sums
 
     async def delete(self, slices: Iterable[tuple[int, Slice]]) -> None:
@@ -343,100 +312,18 @@ class SliceStore:
         parts = []
         for block in range(start // OBJECT_SIZE, (end - 1) // OBJECT_SIZE + 1):
             low, high = max(start, block * OBJECT_SIZE), min(end, (block + 1) * OBJECT_SIZE)
-            key = (ino, file_slice.objects.name(ino, block))
-            # Use the block if it was requested in advance, and record that this was worthwhile.
-            if (download := self._blocks.get(key)) is not None:
-                self._blocks.move_to_end(key)
-                if key in self._prefetched:
-                    self._prefetched.remove(key)
-                    self._prefetch_budget += _BUDGET_PER_USED_BYTE * file_slice.length
-                if high == min(file_slice.length, (block + 1) * OBJECT_SIZE):
-                    self._consumed.add(key)
-                if not download.done():
-                    await asyncio.wait([download])
+            name = file_slice.objects.name(ino, block)
+            reads_to_end = high == min(file_slice.length, (block + 1) * OBJECT_SIZE)
+            download = self.downloads.use(ino, name, slice_length=file_slice.length, reads_to_end=reads_to_end)
+            if download is not None and not download.done():
+                await asyncio.wait([download])
             # The download is cancelled when the file's last handle is closed, but a cache warm-up has no handle.
             if download is None or download.cancelled():
                 parts.append(await self._get(ino, file_slice, low, high))
-                self._prefetch_budget += _BUDGET_PER_MISSED_BYTE * (high - low)
+                self.downloads.on_missed(high - low)
             else:
                 parts.append(download.result()[low - block * OBJECT_SIZE : high - block * OBJECT_SIZE])
         return copy_if_small(parts[0]) if len(parts) == 1 else b"".join(parts)
-
-    def prefetch(self, ino: int, file_slice: Slice) -> None:
-        """Start to download a slice of an unopened small file, unless too many such downloads went unused."""
-        self._prefetch_budget = min(self._prefetch_budget, MAX_PREFETCH_BUDGET)
-        if file_slice.objects is None or file_slice.length > self._prefetch_budget:
-            return
-        key = (ino, file_slice.objects.name(ino, 0))
-        if key not in self._blocks:
-            self.read_ahead(ino, file_slice, file_slice.offset, file_slice.end, evict_unread=True)
-            if key in self._blocks:
-                self._prefetched.add(key)
-                self._prefetch_budget -= file_slice.length
-
-    def read_ahead(self, ino: int, file_slice: Slice, start: int, end: int, *, evict_unread: bool) -> None:
-        """Start to download, into memory, the objects (blocks) that hold a slice's data between two file offsets.
-
-        With `evict_unread`, the first block may evict the oldest ones that have not been read yet. If every block
-        could, concurrent sequential readers would keep evicting each other's blocks.
-        """
-        if file_slice.objects is None:
-            return
-        for block in range(
-            (start - file_slice.offset) // OBJECT_SIZE, (end - 1 - file_slice.offset) // OBJECT_SIZE + 1
-        ):
-            key = (ino, file_slice.objects.name(ino, block))
-            if key not in self._blocks:
-                cost = max(_MIN_BLOCK_COST, min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE))
-                if not self._make_room(cost, evict_unread=evict_unread):
-                    return
-                self._costs[key] = cost
-                self._blocks[key] = asyncio.ensure_future(
-                    self._get(ino, file_slice, block * OBJECT_SIZE, (block + 1) * OBJECT_SIZE)
-                )
-                self._blocks[key].add_done_callback(partial(self._on_fetched, key))
-            self._wanted.add(key)
-            evict_unread = False
-
-    def _make_room(self, cost: int, *, evict_unread: bool) -> bool:
-        """Evict downloaded blocks until `cost` more bytes fit into the memory limit, and return whether they do."""
-        while sum(self._costs.values()) + cost > _MAX_READ_AHEAD_BYTES:
-            done = [key for key, task in self._blocks.items() if task.done()]
-            victims = [key for key in done if key in self._consumed]
-            # Prefer blocks that have been read to their end. Otherwise `evict_unread` allows any block to go. Without
-            # it, only a block of the minimum cost may go, and only for a larger one: it may be a small prefetched file
-            # that is never opened.
-            victims = victims or [key for key in done if evict_unread or self._costs[key] == _MIN_BLOCK_COST < cost]
-            if not victims:
-                return False
-            self._evict(victims[0])
-        return True
-
-    def _on_fetched(self, key: _BlockKey, task: asyncio.Task[memoryview]) -> None:
-        if (task.cancelled() or task.exception()) and self._blocks.get(key) is task:
-            self._evict(key)
-
-    def cancel_read_ahead(self, ino: int) -> None:
-        """Cancel and free the read-ahead blocks of a file that has no readers left."""
-        for key in [key for key in self._costs if key[0] == ino]:
-            self._blocks[key].cancel()
-            self._evict(key)
-
-    def evict_unwanted(self) -> None:
-        """Free the downloaded blocks that `read_ahead` has not asked for since the previous call.
-
-        A sequential reader asks for its blocks again with every read. This frees the others, such as the blocks of
-        compacted slices and of prefetched files that are never opened.
-        """
-        for key in [key for key, task in self._blocks.items() if task.done() and key not in self._wanted]:
-            self._evict(key)
-        self._wanted.clear()
-
-    def _evict(self, key: _BlockKey) -> None:
-        del self._blocks[key], self._costs[key]
-        self._wanted.discard(key)
-        self._consumed.discard(key)
-        self._prefetched.discard(key)
 
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> memoryview:
         """Download and verify the bytes between two offsets of a slice, which must lie in one object."""
@@ -465,5 +352,4 @@ class SliceStore:
             self._stall.done(key)
 
     def stop(self) -> None:
-        for task in list(self._blocks.values()):
-            task.cancel()
+        self.downloads.stop()

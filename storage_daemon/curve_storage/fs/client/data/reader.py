@@ -20,7 +20,8 @@ from typing import Final
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.client.data.extents import ExtentMap
-from curve_storage.fs.client.data.object_io import READ_AHEAD_IDLE_SECONDS, SliceStore
+from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.data.read_ahead import READ_AHEAD_IDLE_SECONDS
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
 from curve_storage.fs.protocol.requests.attributes import GetInode
@@ -61,34 +62,35 @@ def _join_by_slice(parts: list[_Part]) -> list[_Part]:
 
 
 class _ChunkSlices:
-    """The cached slices of one chunk, up to the sequence number `after`.
+    """The cached slices of one chunk, up to the sequence number `last_seq`.
 
-    They are complete as of the inode's `version` and `layout`. They become invalid when `removals` changes, which
-    consists of the inode's `truncations` counter and the chunk's own layout.
+    Attributes:
+        version, layout: The inode's counters as of which the slices are complete.
+        removals: The inode's `truncations` and the chunk's own layout. The slices are invalid once either changes.
     """
 
     def __init__(self) -> None:
         self.extents: ExtentMap[Slice] = ExtentMap()
-        self.after = 0
+        self.last_seq = 0
         self.version = self.layout = -1
         self.removals = (-1, -1)
         self.loading = asyncio.Lock()
 
     def add_page(self, reply: SlicesReply) -> None:
-        """Add the page of slices that follows `after`, or start over if slices have been removed in the meantime."""
+        """Add the page of slices that follows `last_seq`, or start over if slices have been removed in the meantime."""
         assert reply.inode is not None
         removals = (reply.inode.truncations, reply.layout)
-        stale = self.after > 0 and self.removals != removals
+        stale = self.last_seq > 0 and self.removals != removals
         self.removals = removals
         # The chunk counts as outdated until its last page has arrived.
         self.version = -1
         if stale:
             self.extents = ExtentMap()
-            self.after = 0
+            self.last_seq = 0
             return
         for seq, file_slice in reply.slices:
             self.extents.cover(file_slice.offset, file_slice.end, file_slice)
-            self.after = seq
+            self.last_seq = seq
         if not reply.has_more:
             self.version = reply.inode.version
             self.layout = reply.inode.layout
@@ -119,7 +121,7 @@ class ContentReader:
         assert self.inode is not None
         return self.inode
 
-    def _known_inode(self) -> Inode:
+    def known_inode(self) -> Inode:
         """Return the newest known inode. It may have changed during any `await`."""
         assert self.inode is not None
         return self.inode
@@ -180,9 +182,9 @@ class ContentReader:
             upcoming = _join_by_slice(await self._parts(start, end + ahead))
             for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
                 # Only a slice that this read itself needs may displace data that others have not read yet.
-                self._objects.read_ahead(self.ino, file_slice, low, high, evict_unread=low < end)
+                self._objects.downloads.read_ahead(self.ino, file_slice, low, high, evict_unread=low < end)
         # The file may have been truncated while its slices were loading.
-        end = max(start, min(end, self._known_inode().size))
+        end = max(start, min(end, self.known_inode().size))
         parts = [(low, min(high, end), file_slice) for low, high, file_slice in parts if low < end]
         if len(parts) == 1:
             low, high, file_slice = parts[0]
@@ -200,7 +202,7 @@ class ContentReader:
     async def _parts(self, start: int, end: int) -> list[_Part]:
         """Return the parts of a range of the file that have data."""
         parts: list[_Part] = []
-        last = min(end, self._known_inode().size) - 1
+        last = min(end, self.known_inode().size) - 1
         for chunk_index in range(start // CHUNK_SIZE, last // CHUNK_SIZE + 1):
             extents = await self._load_chunk(chunk_index)
             for low, high, file_slice in extents.within(start, end):
@@ -223,7 +225,7 @@ class ContentReader:
 
     async def _load_chunk(self, chunk_index: int) -> ExtentMap[Slice]:
         """Return the visible slices of a chunk, loading those that were added since the last call."""
-        known = self._known_inode()
+        known = self.known_inode()
         chunk = self._chunks[chunk_index] = self._chunks.get(chunk_index) or _ChunkSlices()
         self._chunks.move_to_end(chunk_index)
         if len(self._chunks) > _MAX_CACHED_CHUNKS:
@@ -232,7 +234,7 @@ class ContentReader:
             return chunk.extents
         async with chunk.loading:
             while chunk.version < known.version or chunk.layout < known.layout:
-                reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.after))
+                reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.last_seq))
                 self.update_inode(reply.inode)
                 chunk.add_page(reply)
             return chunk.extents

@@ -6,8 +6,6 @@ fields before it. It is seeded with the record's position and with the data chec
 stale data from another file or position is never accepted. The files are never synced, and are not read after a reboot;
 close and fsync commit the data instead.
 
-`read_verified` and `read_into` verify the data checksums. `parts` and `read` do not.
-
 A record whose offset is `_COMMITTED_MARKER` tells the next data process the file offset (u64) below which all earlier
 writes have been committed.
 
@@ -50,6 +48,14 @@ def _checksum(data: bytes | memoryview) -> int:
     verifies a large write without another pass over the data.
     """
     return crc32c(data if len(data) <= PIECE_SIZE else encode_checksums(data))
+
+
+def _checksum_within(buffer: memoryview, start: int, end: int, piece_checksums: bytes) -> int:
+    """Return `_checksum(buffer[start:end])`, from the buffer's `piece_checksums` (4 bytes each) if they suffice."""
+    is_aligned = start % PIECE_SIZE == 0 and end % PIECE_SIZE == 0
+    if piece_checksums and is_aligned and end - start > PIECE_SIZE:
+        return crc32c(piece_checksums[start // PIECE_SIZE * 4 : end // PIECE_SIZE * 4])
+    return _checksum(buffer[start:end])
 
 
 class _Record:
@@ -149,33 +155,30 @@ class StagingFile:
 
     def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:
         """Fill a buffer with verified data from a file offset. With `with_checksums`, return its pieces' checksums."""
-        complete: list[_Record] = []
+        whole_records: list[_Record] = []
         # A record can be verified only as a whole, so those of which only parts are needed take a second copy.
-        partial: dict[int, memoryview] = {}
+        copies: dict[int, memoryview] = {}
         for low, high, record in self.extents.within(offset, offset + len(buffer)):
             if high - low == record.length:
-                complete.append(record)
+                whole_records.append(record)
                 continue
-            data = partial.get(record.position)
-            if data is None:
-                data = partial[record.position] = memoryview(os.pread(self._file, record.length, record.position))
-                if len(data) != record.length or _checksum(data) != record.checksum:
-                    raise self._corruption()
-            buffer[low - offset : high - offset] = data[low - record.offset : high - record.offset]
-        self._scatter(complete, offset, buffer)
-        sums = encode_checksums(buffer) if with_checksums else b""
-        for record in complete:
+            if record.position not in copies:
+                copies[record.position] = self._read_record(record)
+            buffer[low - offset : high - offset] = copies[record.position][low - record.offset : high - record.offset]
+        self._scatter(whole_records, offset, buffer)
+        piece_checksums = encode_checksums(buffer) if with_checksums else b""
+        for record in whole_records:
             start = record.offset - offset
-            end = start + record.length
-            is_aligned = start % PIECE_SIZE == 0 and end % PIECE_SIZE == 0
-            if sums and record.length > PIECE_SIZE and is_aligned:
-                # The record's pieces are also pieces of the buffer, whose checksums of 4 bytes each are known already.
-                checksum = crc32c(sums[start // PIECE_SIZE * 4 : end // PIECE_SIZE * 4])
-            else:
-                checksum = _checksum(buffer[start:end])
-            if checksum != record.checksum:
+            if _checksum_within(buffer, start, start + record.length, piece_checksums) != record.checksum:
                 raise self._corruption()
-        return sums
+        return piece_checksums
+
+    def _read_record(self, record: _Record) -> memoryview:
+        """Return the verified data of one record."""
+        data = memoryview(os.pread(self._file, record.length, record.position))
+        if len(data) != record.length or _checksum(data) != record.checksum:
+            raise self._corruption()
+        return data
 
     def _scatter(self, records: list[_Record], offset: int, buffer: memoryview) -> None:
         """Read records into a buffer that begins at a file offset, with one system call for consecutive ones."""
@@ -239,13 +242,18 @@ class StagingFile:
         self.size += _HEADER_SIZE + length
 
     def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
-        """Process the write whose record is at the position `size`."""
-        self.extents.cover(offset, offset + length, _Record(offset, length, self.size + _HEADER_SIZE, checksum))
+        """Process the write whose record is at the position `size`, and has `length` bytes after its header."""
+        data_bytes = self._data_length(length)
+        self.extents.cover(offset, offset + data_bytes, _Record(offset, data_bytes, self.size + _HEADER_SIZE, checksum))
         self.size += _HEADER_SIZE + length
-        self.written += length
+        self.written += data_bytes
         self.time = time
 
-    def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
+    def _data_length(self, stored_length: int) -> int:
+        """Return the length of the application's data in a record that stores this many bytes."""
+        return stored_length
+
+    def unverified_parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
         """Return the staged data within a range of the file, as (offset, data) pairs.
 
         This serves the application's reads. It verifies nothing, because a checksum covers only a whole record. The
@@ -259,7 +267,7 @@ class StagingFile:
             found.append((low, data))
         return found
 
-    def read(self, offset: int, length: int) -> bytes:
+    def read_unverified(self, offset: int, length: int) -> bytes:
         """Return the data of a range that has been written without gaps, and do not verify it.
 
         This copies data that has just been verified and committed into the disk cache.
@@ -273,7 +281,7 @@ class StagingFile:
             data = memoryview(os.pread(self._file, last - first, first))
             if len(data) == last - first:
                 return b"".join(data[low - first : high - first] for low, high in places)
-        return b"".join(data for _, data in self.parts(offset, offset + length))
+        return b"".join(data for _, data in self.unverified_parts(offset, offset + length))
 
     def request_id(self, ranges: list[tuple[int, int]]) -> int:
         """Return the request ID for the command that commits these byte ranges of the staged writes.
@@ -282,9 +290,9 @@ class StagingFile:
         therefore a digest of values that it can read back from the file, and that change with any further write. It is
         far above the IDs of the kernel's FUSE requests.
         """
-        facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
+        identity = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         # The ID consists of bit 62 and 62 bits of the digest.
-        return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
+        return 1 << 62 | int.from_bytes(hashlib.blake2b(identity.encode(), digest_size=8).digest()) >> 2
 
     def remove(self) -> None:
         self.resolved = True
@@ -313,12 +321,8 @@ class EncryptedStagingFile(StagingFile):
     def write(self, offset: int, data: memoryview, time: int) -> None:
         super().write(offset, self._cipher.seal(data, self._purpose(offset, len(data))), time)
 
-    def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
-        data_bytes = decrypted_size(length - SALT_BYTES)
-        super()._index_write(offset, data_bytes, time, checksum)
-        # The base class indexes the plaintext, and has advanced `size` by that length. The file also holds the salt and
-        # the tags.
-        self.size += length - data_bytes
+    def _data_length(self, stored_length: int) -> int:
+        return decrypted_size(stored_length - SALT_BYTES)
 
     def _load(self, offset: int, buffer: memoryview, *, with_checksums: bool) -> bytes:
         for low, high, record in self.extents.within(offset, offset + len(buffer)):
@@ -345,10 +349,10 @@ class EncryptedStagingFile(StagingFile):
         if plain is not output:
             output[:] = plain[start - first : start - first + len(output)]
 
-    def parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
+    def unverified_parts(self, start: int, end: int) -> list[tuple[int, bytes]]:
         return [(low, self.read_verified(low, high - low)) for low, high, _ in self.extents.within(start, end)]
 
-    def read(self, offset: int, length: int) -> bytes:
+    def read_unverified(self, offset: int, length: int) -> bytes:
         return self.read_verified(offset, length)
 
 

@@ -7,6 +7,7 @@ the journal, so it never sees stale metadata. fsync also waits for the journal.
 
 - `client`: decides for each request whether it runs under a lease or goes to the metaserver.
 - `lease`, `leased_inodes`, `journal`: one lease, its in-memory copy and its journal file.
+- `lease_context`: what the leases of one partition share.
 - `lease_table`: all leases of the mount. `acquisition`: acquires them. `entry_fetching`: fills in their directories.
 - `recovery`: sends the journals of an earlier data process. `lost_changes`: remembers journals that were rejected.
 - `lease_policy`: decides when a lease is worth acquiring.

@@ -18,7 +18,8 @@ from typing import Final
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.write_behind.journal import Journal
-from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
+from curve_storage.fs.client.write_behind.lease import HeldLease
+from curve_storage.fs.client.write_behind.lease_context import LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
 from curve_storage.fs.client.write_behind.lease_table import LeaseTable
 from curve_storage.fs.client.write_behind.removals import RemovalPredictor

@@ -19,7 +19,6 @@ kernel has a reply, the kernel resends the request, and the next process must an
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, cast
 
@@ -27,21 +26,20 @@ from msgspec.structs import replace
 
 from curve_storage.aio import eager
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.meta.client import ANY_ERRNO, RemoteMetadataClient
 from curve_storage.fs.client.write_behind import small_files
 from curve_storage.fs.client.write_behind.journal import Journal, JournalEntry
+from curve_storage.fs.client.write_behind.lease_context import LeaseContext
 from curve_storage.fs.client.write_behind.leased_inodes import LeasedInodes
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata import keys, queries
 from curve_storage.fs.metadata.ops import journaled
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol.model import INO_BITS, MAX_JOURNALED_DATA
+from curve_storage.fs.protocol.model import MAX_JOURNALED_DATA
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, ReplyT, encode
 from curve_storage.fs.protocol.requests.codec import Query
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.leases import (
-    INO_RANGE_SIZE,
     LEASE_VALID_SECONDS,
     MAX_UNSENT_ENTRIES,
     InvalidateInodes,
@@ -81,72 +79,6 @@ _RETRY_SECONDS: Final = 1.0
 _log = logs.get("files")
 
 
-class InoPool:
-    """The inode numbers of one partition that this process may assign to new inodes."""
-
-    def __init__(self) -> None:
-        self._ranges: list[range] = []
-
-    @property
-    def next(self) -> int:
-        """The next unused inode number, or 0 if none is left."""
-        return self._ranges[0].start if self._ranges else 0
-
-    @property
-    def is_low(self) -> bool:
-        """Whether so few inode numbers are left that another range should be requested from the metaserver."""
-        return sum(map(len, self._ranges)) < 2 * MAX_UNSENT_ENTRIES
-
-    def consume(self) -> None:
-        self._ranges[0] = self._ranges[0][1:]
-        if not self._ranges[0]:
-            del self._ranges[0]
-
-    def add(self, grant: LeaseGrant) -> None:
-        if grant.first_ino:
-            self._ranges.append(range(grant.first_ino, grant.first_ino + INO_RANGE_SIZE))
-
-
-class LeaseContext:
-    """The connection, callbacks and inode numbers that all leases of one mount in one partition share.
-
-    Args:
-        partition_ino: Any inode number of the partition.
-        on_contention: Called with the directory that another mount needs, or with 0 if it is no particular one.
-        on_lost: Called with the inodes whose journaled changes were rejected.
-    """
-
-    def __init__(
-        self,
-        remote: RemoteMetadataClient,
-        partition_ino: int,
-        *,
-        on_contention: Callable[[int], None],
-        on_lost: Callable[[list[int]], None],
-    ) -> None:
-        self.filesystem = remote.filesystem_id
-        self.partition = partition_ino >> INO_BITS
-        self.clock = remote.clock
-        self.on_contention = on_contention
-        self.on_lost = on_lost
-        self.ino_pool = InoPool()
-        self.newest_lease_id = 0
-        """The highest lease ID that the partition has granted to this process."""
-        self.acquiring = asyncio.Lock()
-        self._remote = remote
-        self._partition_ino = partition_ino
-
-    async def send(self, command: BaseCommand[ReplyT]) -> ReplyT:
-        """Send a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
-        return await self._remote.execute(self._partition_ino, command, expected=ANY_ERRNO)
-
-    async def query(self, query: BaseQuery[ReplyT]) -> ReplyT:
-        return await self._remote.query(self._partition_ino, query)
-
-    def is_stopped(self) -> bool:
-        return self._remote.calls.fatal_error is not None
-
-
 class _UnsentEntry:
     """A journal entry that the metaserver has not acknowledged yet.
 
@@ -159,6 +91,35 @@ class _UnsentEntry:
         self.entry = entry
         self.size = size
         self.upload = upload
+
+
+class _UnansweredRequests:
+    """Counts the journaled FUSE requests whose reply the kernel may not have received yet.
+
+    Attributes:
+        was_any_cancelled: Whether one has ended without a reply, so that the kernel will resend it to the next process.
+    """
+
+    def __init__(self) -> None:
+        self.was_any_cancelled = False
+        self._count = 0
+        self._all_done: asyncio.Event | None = None
+
+    def add_running_request(self) -> None:
+        """Count the request that the running coroutine serves, until that coroutine ends."""
+        self._count += 1
+        eager.add_done_callback(self._on_done)
+
+    def _on_done(self, cancelled: bool) -> None:
+        self._count -= 1
+        self.was_any_cancelled = self.was_any_cancelled or cancelled
+        if self._all_done is not None and not self._count:
+            self._all_done.set()
+
+    async def wait(self) -> None:
+        if self._count:
+            self._all_done = asyncio.Event()
+            await self._all_done.wait()
 
 
 class HeldLease:
@@ -195,15 +156,11 @@ class HeldLease:
         self._spent_bytes = self._spent_files = 0
         """The quota that all changes under this lease have used. It must stay within `_grant`."""
         self._grant = LeaseGrant(lease_id)
-        self._renewed = float("-inf")
+        self._renewed_at = float("-inf")
         """The monotonic time at which the last successful renewal was sent."""
-        self._used = self._now()
-        self._pending_requests = 0
-        """The number of journaled FUSE requests whose reply the kernel may not have received yet."""
-        self._abandoned = False
-        """Whether a journaled request was cancelled before its reply, so that the next process needs the journal."""
-        self._requests_done: asyncio.Event | None = None
-        self._due = asyncio.Event()
+        self._changed_at = self._now()
+        self._unanswered = _UnansweredRequests()
+        self._send_now = asyncio.Event()
         """Set to make `run` send a batch without waiting for SEND_INTERVAL."""
         self._waiting: list[asyncio.Future[None]] = []
 
@@ -214,13 +171,13 @@ class HeldLease:
         in any order.
         """
         self._grant = LeaseGrant(self.id, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
-        self._renewed = max(self._renewed, requested_at)
+        self._renewed_at = max(self._renewed_at, requested_at)
         self._context.ino_pool.add(grant)
 
     @property
     def is_valid(self) -> bool:
         """Whether the lease is certainly still exclusive, so that no other mount has seen or changed its inodes."""
-        return not self.ending and self._now() - self._renewed < LEASE_VALID_SECONDS
+        return not self.ending and self._now() - self._renewed_at < LEASE_VALID_SECONDS
 
     @property
     def has_capacity(self) -> bool:
@@ -274,20 +231,33 @@ class HeldLease:
         # The changes stay in `partition` until the journal has the entry, so returning early discards them.
         partition = self._partition()
         reply = cast(ReplyT, journaled.apply(partition, command))
-        inodes = partition.inodes
-        size = partition.added_bytes
-        files = partition.added_files
         # Failures are raised. An errno in the reply means that the command needs several steps, as a large truncation
         # does, and such a command is left to the metaserver.
-        if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
-            return None
-        if files > 0 and self._spent_files + files > self._grant.files:
+        if reply.errno or not self._is_within_grant(partition):
             return None
         # The command has changed nothing, so there is nothing to journal.
-        if not inodes:
+        if not partition.inodes:
             return reply
-        entry = JournalEntry(request_id, command, encode(reply), list(inodes))
-        before = self.journal.size
+        entry = JournalEntry(request_id, command, encode(reply), list(partition.inodes))
+        size_before = self.journal.size
+        if not self._try_append(entry):
+            return None
+        if isinstance(command, CreateInode):
+            ino_pool.consume()
+        self._spent_bytes += partition.added_bytes
+        self._spent_files += partition.added_files
+        self.inodes.apply(partition.keys, partition.inodes, leased_inode.directory)
+        self._on_appended(entry, self.journal.size - size_before)
+        return reply
+
+    def _is_within_grant(self, changed: LeasedPartition) -> bool:
+        """Return whether the lease has enough quota left for a command's changes. Freeing quota is always allowed."""
+        has_bytes = changed.added_bytes <= 0 or self._spent_bytes + changed.added_bytes <= self._grant.bytes
+        has_files = changed.added_files <= 0 or self._spent_files + changed.added_files <= self._grant.files
+        return has_bytes and has_files
+
+    def _try_append(self, entry: JournalEntry) -> bool:
+        """Append an entry to the journal. If the disk fails, end the lease and return False."""
         try:
             self.journal.append(entry)
         except OSError as error:
@@ -295,31 +265,24 @@ class HeldLease:
                 "failed to write the write-behind journal; sending changes to the metaservers synchronously",
                 reason=str(error),
             )
+            # The directory 0 pauses all leasing.
             self._context.on_contention(0)
             self.end()
-            return None
-        if isinstance(command, CreateInode):
-            ino_pool.consume()
-        self._spent_bytes += size
-        self._spent_files += files
-        self.inodes.apply(partition.keys, inodes, leased_inode.directory)
-        self._on_appended(entry, self.journal.size - before)
-        return reply
+            return False
+        return True
 
     def _on_appended(self, entry: JournalEntry, size: int) -> None:
         self._queue(entry, size)
-        self._used = self._now()
+        self._changed_at = self._now()
         for ino in entry.inos:
             # The command has taken the inode out of the lease, as `ReleaseInode` or the removal of its last name does.
             if ino not in self.inodes.by_ino:
                 self.leaving[ino] = self._applied + len(self._unsent)
         # A change with the ID 0 serves no FUSE request, so the kernel will never ask for its reply again.
         if entry.request_id:
-            # The running coroutine serves that FUSE request, and the callback runs when the coroutine ends.
-            self._pending_requests += 1
-            eager.add_done_callback(self._on_request_done)
+            self._unanswered.add_running_request()
         if len(self._unsent) >= MAX_UNSENT_ENTRIES // 2 or self._unsent_size >= _MAX_UNSENT_BYTES // 2:
-            self._due.set()
+            self._send_now.set()
 
     def _queue(self, entry: JournalEntry, size: int) -> None:
         command = entry.command
@@ -331,19 +294,13 @@ class HeldLease:
         self._unsent.append(_UnsentEntry(entry, size, upload))
         self._unsent_size += size
 
-    def _on_request_done(self, cancelled: bool) -> None:
-        self._pending_requests -= 1
-        self._abandoned = self._abandoned or cancelled
-        if self._requests_done is not None and not self._pending_requests:
-            self._requests_done.set()
-
     # ---- Waiting for the metaserver. These methods raise CurveError.
 
     async def wait_for_reply(self) -> None:
         """Send the unsent journal entries now, and wait for the metaserver's next reply."""
         if not self.finished:
             self._waiting.append(future := asyncio.get_running_loop().create_future())
-            self._due.set()
+            self._send_now.set()
             await future
 
     async def flush(self) -> None:
@@ -355,7 +312,7 @@ class HeldLease:
     def end(self) -> None:
         """Start to release the lease, without waiting."""
         self.ending = True
-        self._due.set()
+        self._send_now.set()
 
     async def release(self) -> None:
         """Release the lease and wait until its journal has been sent."""
@@ -372,10 +329,10 @@ class HeldLease:
             while not self.finished:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(SEND_INTERVAL):
-                        await self._due.wait()
-                self.ending |= self._now() - self._used > IDLE_TIMEOUT
-                needs_renewal = self._now() - self._renewed > LEASE_VALID_SECONDS / 3
-                if self._due.is_set() or self._unsent or self.ending or needs_renewal:
+                        await self._send_now.wait()
+                self.ending |= self._now() - self._changed_at > IDLE_TIMEOUT
+                needs_renewal = self._now() - self._renewed_at > LEASE_VALID_SECONDS / 3
+                if self._send_now.is_set() or self._unsent or self.ending or needs_renewal:
                     await self._send_and_notify()
         finally:
             watching.cancel()
@@ -383,7 +340,7 @@ class HeldLease:
 
     async def _send_and_notify(self) -> None:
         failure = None
-        self._due.clear()
+        self._send_now.clear()
         try:
             await self._send()
         except CurveError as error:
@@ -401,15 +358,15 @@ class HeldLease:
 
     async def _send(self) -> None:
         """Send one batch of entries, which also renews the lease or, if it is the last one, releases it."""
-        if busy := [each.upload for each in self._unsent if each.upload and not each.upload.done()]:
-            await asyncio.wait(busy, timeout=None if self.ending else _UPLOAD_WAIT_SECONDS)
+        if uploads := [each.upload for each in self._unsent if each.upload and not each.upload.done()]:
+            await asyncio.wait(uploads, timeout=None if self.ending else _UPLOAD_WAIT_SECONDS)
         changes = self._batch()
         now = self._now()
         count = len(changes)
         last = self.ending and count == len(self._unsent)
-        # The batch starts at the journal's entry `_applied`. With `is_low`, it also asks for more inode numbers.
+        need_inos = self._context.ino_pool.is_low
         reply = await self._context.send(
-            ReplayJournal(self.id, self._applied, changes, last, self._context.ino_pool.is_low)
+            ReplayJournal(self.id, first=self._applied, changes=changes, last=last, need_inos=need_inos)
         )
         # A metaserver that no longer has a record of the journal ignores the changes without an errno, and reports the
         # journal as closed. That is the normal reply to the last batch, but for any other it means a loss.
@@ -494,10 +451,8 @@ class HeldLease:
 
     async def remove_journal(self) -> None:
         """Delete the journal of an ended lease, unless the kernel may still resend one of its requests."""
-        if self._pending_requests:
-            self._requests_done = asyncio.Event()
-            await self._requests_done.wait()
-        if not self._context.is_stopped() and not self._abandoned:
+        await self._unanswered.wait()
+        if not self._context.is_stopped() and not self._unanswered.was_any_cancelled:
             self.journal.remove()
 
     async def recover(self) -> list[JournalEntry]:
