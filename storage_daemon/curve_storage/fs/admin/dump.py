@@ -150,7 +150,7 @@ async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> i
                 spool.write(dump_format.encode(page))
         spool.seek(0)
         writer = dump_format.DumpWriter()
-        descriptor, fresh = tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
+        descriptor, temporary_path = tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
         try:
             with open(descriptor, "wb") as file:
                 file.write(writer.begin(count))
@@ -159,9 +159,9 @@ async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> i
                 file.write(writer.end())
                 file.flush()
                 os.fsync(descriptor)
-            os.rename(fresh, path)
+            os.rename(temporary_path, path)
         except BaseException:
-            os.unlink(fresh)
+            os.unlink(temporary_path)
             raise
     fsync_directory(path.parent)
     return count
@@ -232,8 +232,10 @@ async def restore(
     with temporary_store() as kv_store:
         partitions = read(path, kv_store)
         incomplete = set[int]()
-        for problem in chain.from_iterable(map(consistency.find_problems, partitions)):
-            raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
+        problems = chain.from_iterable(map(consistency.find_problems, partitions))
+        if (first_problem := next(problems, None)) is not None:
+            ino, what = first_problem
+            raise Corruption(f"the dump is inconsistent at inode {ino}: {what}", where=str(path))
         abandon_unlisted_snapshots(kv_store, partitions)
         if any(next(_iter_objects(each), None) for each in partitions):
             await _check_sources(sources)

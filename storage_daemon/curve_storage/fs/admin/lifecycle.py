@@ -277,10 +277,8 @@ async def delete(
                 await stores.check(store_id)
     async with _connect(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, metadata):
         try:
-            # A pending partition is one that is being added, and may have been formatted already. Each request is
-            # routed by an inode number, whose high bits are the partition number.
-            for each in () if leave_metadata else (*grant.filesystem.partitions, *grant.filesystem.pending_partitions):
-                await metadata.execute(each.number << INO_BITS | ROOT_INO, DropPartition())
+            if not leave_metadata:
+                await _drop_partitions(metadata, grant.filesystem)
         except (DeadlineExceeded, Unavailable) as error:
             raise Unavailable(
                 f"the metaservers did not delete the file system's metadata: {error.what}",
@@ -293,6 +291,13 @@ async def delete(
             for store_id in sorted(set(stores.table.in_use).difference(leave_stores)):
                 await stores.client(store_id).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
+
+
+async def _drop_partitions(metadata: RemoteMetadataClient, filesystem: pb.Filesystem) -> None:
+    # A pending partition is one that is being added, and may have been formatted already.
+    for each in (*filesystem.partitions, *filesystem.pending_partitions):
+        # The request is routed by an inode number, whose high bits are the partition number.
+        await metadata.execute(each.number << INO_BITS | ROOT_INO, DropPartition())
 
 
 def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:

@@ -128,8 +128,8 @@ class LockManager:
     async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
         backoff = Backoff(0.002, 0.1)
-        # The quota directory is looked up only if the wait is long. 0 would mean that the file is in none.
-        quota_dir = -1
+        # The quota directory is looked up only if the wait is long.
+        quota_dir: int | None = None
         while True:
             taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
             if taken:
@@ -140,7 +140,7 @@ class LockManager:
             while True:
                 await asyncio.sleep(backoff.next())
                 if backoff.attempts > _PROMPT_POLLS:
-                    if quota_dir < 0:
+                    if quota_dir is None:
                         quota_dir = (await self._filesystem.query_inode(ino, GetInode(ino))).quota_dir
                     await self._wait_for_poll(ino, quota_dir)
                 if await self.find_conflict(ino, lock, wait=False) is None:

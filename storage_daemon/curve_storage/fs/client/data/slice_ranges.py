@@ -41,9 +41,9 @@ async def read_from_store(stores: StoreSet, ino: int, file_slice: Slice, start: 
     objects = file_slice.objects
     assert objects is not None
     name = objects.name(ino, start // OBJECT_SIZE)
-    message = stores.cipher_of(file_slice)
+    cipher = stores.cipher_of(file_slice)
     data: memoryview | None
-    if message is None:
+    if cipher is None:
         first, last = start - start % PIECE_SIZE, min(end + -end % PIECE_SIZE, file_slice.length)
         data = memoryview(await stores.get(objects.store, name, first % OBJECT_SIZE, last - first))
         if len(data) != last - first or not is_range_intact(objects.checksums, file_slice.length, first, data):
@@ -51,9 +51,9 @@ async def read_from_store(stores: StoreSet, ino: int, file_slice: Slice, start: 
     else:
         first, last = enclosing_units(start, end, file_slice.length)
         units = await stores.get(objects.store, name, encrypted_size(first % OBJECT_SIZE), encrypted_size(last - first))
-        data = message.decrypt(units, first, last - first)
+        data = cipher.decrypt(units, first, last - first)
     if data is None:
-        cause = "its length or checksum does not match" if message is None else "it fails authentication"
+        cause = "its length or checksum does not match" if cipher is None else "it fails authentication"
         raise Corruption(
             f"an object in the object store is corrupt: {cause}",
             where=f"{stores.client(stores.table.resolve(objects.store)).where}/{name}",
@@ -82,17 +82,16 @@ async def read_directly(stores: StoreSet, ino: int, file_slice: Slice, start: in
         return None
     loop = asyncio.get_running_loop()
     started = loop.time()
-    # This is the index of the object within the slice, not a block of 4 KiB.
-    block = start // OBJECT_SIZE
-    name = objects.name(ino, block)
-    message = stores.cipher_of(file_slice)
+    object_index = start // OBJECT_SIZE
+    name = objects.name(ino, object_index)
+    cipher = stores.cipher_of(file_slice)
     if reader.needs_tickets(name):
-        first = block - block % _OBJECTS_PER_REQUEST
+        first = object_index - object_index % _OBJECTS_PER_REQUEST
         await reader.request_tickets(objects.names(ino, file_slice.length)[first : first + _OBJECTS_PER_REQUEST])
-    if message is None:
+    if cipher is None:
         found = await _read_plain(reader, name, file_slice, start, end)
     else:
-        found = await _read_encrypted(reader, name, file_slice, start, end, message)
+        found = await _read_encrypted(reader, name, file_slice, start, end, cipher)
     if found is None:
         reader.record_failure()
         return None
@@ -116,9 +115,11 @@ async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start:
     # The chunkserver has no checksum for a part of a block, with which a slice's last piece may end.
     if piece_end > file_slice.length:
         high = piece_end = file_slice.length
-    # The last two arguments are the lengths of the rest of the first and of the last piece. For example, a read from 70
+    # `before` and `after` are the lengths of the rest of the first and of the last piece. For example, a read from 70
     # to 75 KiB transfers 68 to 76 KiB, with checksums for the 4 KiB before and the 52 KiB after that.
-    found = await reader.read(name, low - object_start, high - object_start, low % PIECE_SIZE, piece_end - high)
+    found = await reader.read(
+        name, low - object_start, high - object_start, before=low % PIECE_SIZE, after=piece_end - high
+    )
     if found is not None:
         data = found.data
         offset = object_start + found.offset
@@ -131,7 +132,7 @@ async def _read_plain(reader: DirectReader, name: str, file_slice: Slice, start:
 
 
 async def _read_encrypted(
-    reader: DirectReader, name: str, file_slice: Slice, start: int, end: int, message: MessageCipher
+    reader: DirectReader, name: str, file_slice: Slice, start: int, end: int, cipher: MessageCipher
 ) -> _Result | None:
     """Read a range of an encrypted slice directly. Return None if that fails or the data is not authentic."""
     first, last = enclosing_units(start, end, file_slice.length)
@@ -139,13 +140,13 @@ async def _read_encrypted(
     low = encrypted_size(first % OBJECT_SIZE)
     high = low + encrypted_size(last - first)
     blocks_end = min(high + -high % BLOCK_SIZE, file_slice.object_size(start // OBJECT_SIZE))
-    found = await reader.read(name, low - low % BLOCK_SIZE, blocks_end, 0, 0)
+    found = await reader.read(name, low - low % BLOCK_SIZE, blocks_end, before=0, after=0)
     if found is not None:
         units = found.data[low - found.offset : high - found.offset]
         if len(units) >= _MIN_IN_PLACE_BYTES and not units.readonly:
-            data = message.decrypt_in_place(units, first, last - first)
+            data = cipher.decrypt_in_place(units, first, last - first)
         else:
-            data = message.decrypt(units, first, last - first)
+            data = cipher.decrypt(units, first, last - first)
         if data is not None:
             return data[start - first : end - first], len(found.data)
         reader.drop_tickets(name)

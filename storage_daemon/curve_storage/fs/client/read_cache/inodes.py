@@ -130,17 +130,18 @@ class CachedInodes:
         A page that holds the whole directory also answers requests for other pages, and lookups of missing names.
         """
         # The names are protected if the directory is. The page also needs the inode of every entry to be protected.
-        is_protected = has_names = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
+        is_directory_protected = reply.inode is not None and self.add_inode(reply.inode, ranges) is not None
+        is_page_protected = is_directory_protected
         for entry in reply.entries:
-            if has_names:
+            if is_directory_protected:
                 self.add_name(query.ino, entry.name, entry.inode.ino)
             known = self.add_inode(entry.inode, ranges)
             if known is None:
-                is_protected = False
+                is_page_protected = False
             else:
                 # Share the cached copy, so that the inode takes memory only once.
                 entry.inode = known
-        if not is_protected or query.ino in self._complete_listings:
+        if not is_page_protected or query.ino in self._complete_listings:
             return
         if reply.is_last and not query.after:
             self._complete_listings[query.ino] = reply.entries

@@ -58,13 +58,13 @@ class ReadLease:
         self._policy = policy
         self._wanted: set[int] = set()
         """The ranges to ask for with the next renewal."""
-        self._renewed = float("-inf")
-        self._due = asyncio.Event()
+        self._renewed_at = float("-inf")
+        self._wake = asyncio.Event()
         """Set to make `run` renew or release the lease without waiting for the interval."""
 
     def is_valid(self, now: float) -> bool:
         """Return whether the metaserver certainly still honors the lease at the monotonic time `now`."""
-        return not self.ended and now - self._renewed < LEASE_VALID_SECONDS
+        return not self.ended and now - self._renewed_at < LEASE_VALID_SECONDS
 
     def request(self, range_index: int) -> None:
         """Ask the metaserver, in the background, to add a range of inode numbers to this read lease.
@@ -76,14 +76,14 @@ class ReadLease:
         elif range_index not in self.ranges:
             self._wanted.add(range_index)
             self.used_at = self._remote.clock.monotonic()
-            self._due.set()
+            self._wake.set()
 
     def end(self) -> None:
         """Stop using the lease and drop its cache. `run` then releases it."""
         self.ended = True
         self.ranges = frozenset()
         self.inodes = CachedInodes(self.quota_dir)
-        self._due.set()
+        self._wake.set()
 
     def on_recalled(self, ino: int) -> None:
         """End the lease because a command needs to change an inode, and do not lease its range again for a while."""
@@ -101,7 +101,7 @@ class ReadLease:
                         watching = asyncio.create_task(self._watch())
                     with suppress(TimeoutError):
                         async with asyncio.timeout(_RENEW_INTERVAL):
-                            await self._due.wait()
+                            await self._wake.wait()
                     if self._remote.clock.monotonic() - self.used_at > IDLE_TIMEOUT:
                         self.end()
                 if self.id:
@@ -115,7 +115,7 @@ class ReadLease:
         """Acquire or renew the lease, and ask for the wanted ranges. The metaserver leaves out the contended ones."""
         wanted = sorted(self._wanted)
         requested_at = self._remote.clock.monotonic()
-        self._due.clear()
+        self._wake.clear()
         reply = await self._remote.execute(self.partition_ino, AcquireReadLease(self.quota_dir, self.id, wanted))
         self._wanted.difference_update(wanted)
         for range_index in wanted:
@@ -129,7 +129,7 @@ class ReadLease:
         self.id = reply.lease
         if not self.ended:
             self.ranges = frozenset(reply.ranges)
-            self._renewed = requested_at
+            self._renewed_at = requested_at
 
     async def _watch(self) -> None:
         """End the lease when a command needs it, or when recalls can no longer be received."""

@@ -27,7 +27,7 @@ class RemovalPredictor:
     """
 
     def __init__(self) -> None:
-        self._count = 0
+        self._series_length = 0
         self._started_at = self._continued_at = float("-inf")
         self._was_recalled = False
         self._after_last_rmdir: EntryRange | None = None
@@ -44,9 +44,9 @@ class RemovalPredictor:
     def on_change(self, now: float, *, is_removal: bool) -> None:
         """Record that this mount creates, removes or renames something. A pause or any other change ends the series."""
         if is_removal and now - self._continued_at <= MAX_PAUSE_SECONDS:
-            self._count += 1
+            self._series_length += 1
         else:
-            self._count = 0
+            self._series_length = 0
             self._started_at = now
             self._was_recalled = False
             self._after_last_rmdir = None
@@ -68,7 +68,7 @@ class RemovalPredictor:
         Returns None if too few entries have been removed so far for a prediction.
         """
         # The change that starts a series is not counted, so the third one in a row is the first with a prediction.
-        if self._count < 2:
+        if self._series_length < 2:
             return None
         # Expect the rest of this directory. If the series is removing a tree, also expect the subdirectories, and then
         # what follows the last removed directory in its parent.
@@ -77,7 +77,7 @@ class RemovalPredictor:
             ranges[0].recursive = True
             if self._after_last_rmdir.directory != directory:
                 ranges.append(self._after_last_rmdir)
-        return LeaseAhead(ranges, min(self._count, MAX_LEASE_AHEAD))
+        return LeaseAhead(ranges, min(self._series_length, MAX_LEASE_AHEAD))
 
     def _was_listed(self, directory: int) -> bool:
         return directory in self._listed_at and self._listed_at[directory] >= self._started_at - MAX_PAUSE_SECONDS

@@ -5,8 +5,8 @@ the table `free`. Blocks that are being written still count as free here, so no 
 
 An *extent* is a run of consecutive blocks of the volume, and a *gap* is a free extent. A *namespace* holds the objects
 of one file system, and is called `folder` in the tables. The volume is put into use region by region, by raising the
-high-water mark. The argument `held` has the blocks that are free here but must not be allocated, for example because
-they are being written.
+high-water mark. The argument `reserved` has the blocks that are free here but must not be allocated, for example
+because they are being written.
 """
 
 from __future__ import annotations
@@ -118,8 +118,8 @@ class Index:
     def all_free(self) -> list[Extent]:
         return self._rows("SELECT start, count FROM free")
 
-    def best_fit(self, count: int, held: list[Extent]) -> list[Extent]:
-        """Return one extent of `count` free blocks outside `held`, or an empty list if there is none.
+    def best_fit(self, count: int, reserved: list[Extent]) -> list[Extent]:
+        """Return one extent of `count` free blocks outside `reserved`, or an empty list if there is none.
 
         It is taken from the shortest gap that fits, which preserves long gaps for large objects. A single block is
         taken from the lowest gap.
@@ -128,18 +128,18 @@ class Index:
         order = "ORDER BY start" if count == 1 else "AND count > 1 ORDER BY count, start"
         with closing(self._sql.cursor()) as cursor:
             free: Any = cursor.execute(f"SELECT start, count FROM free WHERE count >= ? {order}", (count,))
-            for start, length in extents.subtract(free, held):
+            for start, length in extents.subtract(free, reserved):
                 if length >= count:
                     return [(start, count)]
         return []
 
-    def longest_free(self, count: int, held: list[Extent]) -> list[Extent]:
-        """Return `count` free blocks outside `held` from the longest gaps, or fewer if space runs out."""
+    def longest_free(self, count: int, reserved: list[Extent]) -> list[Extent]:
+        """Return `count` free blocks outside `reserved` from the longest gaps, or fewer if space runs out."""
         with closing(self._sql.cursor()) as cursor:
             # Gaps of one block are not in the index by length, so a second query finds them if they are needed.
             conditions = ("count > 1 ORDER BY count DESC", "count = 1")
             free: Any = (row for each in conditions for row in cursor.execute(f"SELECT * FROM free WHERE {each}"))
-            return sorted(extents.slice_extents(extents.subtract(free, held), 0, count))
+            return sorted(extents.slice_extents(extents.subtract(free, reserved), 0, count))
 
     def free_run(self, block: int) -> Extent:
         """Return the last free extent that starts at or before `block`, or (0, 0) if there is none."""
