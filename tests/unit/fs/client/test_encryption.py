@@ -92,7 +92,7 @@ def test_staging_file_matches_a_model_in_the_next_process_too(tmp_path: Path) ->
     for _ in range(30):
         start, end = sorted(rng.sample(range(10, len(model) + 1), 2))
         assert file.read_verified(start, end - start) == model[start:end]
-        assert b"".join(data for _, data in file.parts(start, end)) == model[start:end]
+        assert b"".join(data for _, data in file.unverified_parts(start, end)) == model[start:end]
     file.close()
 
 
@@ -104,7 +104,7 @@ def test_changed_staging_file_is_never_read(tmp_path: Path) -> None:
     path.write_bytes(flipped(path.read_bytes(), 60))
     for each in (file, staging.open_staging_file(tmp_path, 8, 1, CIPHER)):
         with pytest.raises(OSError, match="corrupt"):
-            each.parts(0, 100)
+            each.unverified_parts(0, 100)
         each.close()
 
 

@@ -54,7 +54,7 @@ def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
         found.write(9, memoryview(b">"), 3)
         found.close()
         (again,) = staging.load_all(tmp_path)[7]
-        assert again.read(9, 100) == (b">fisecond" if cut == len(whole) else b">first")
+        assert again.read_unverified(9, 100) == (b">fisecond" if cut == len(whole) else b">first")
         again.close()
 
 

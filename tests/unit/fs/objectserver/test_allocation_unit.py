@@ -30,7 +30,7 @@ async def test_unit_is_kept_by_the_volume_and_freed_space_is_reused(unit: int) -
 async def test_check_finds_a_wrong_free_map_whose_totals_are_right() -> None:
     blocks, store, directory = await made()
     await directory.put("object", b"x")
-    await store._change(lambda: store._database.sql.execute("UPDATE free SET start = start + 1"))
+    await store._allocator.change(lambda: store._database.sql.execute("UPDATE free SET start = start + 1"))
     await store._pages.sync()
     (problem,) = (await repair.check(blocks.successor(), "/volume", SMALL)).index_problems
     assert "free map differs" in problem

@@ -81,7 +81,7 @@ async def test_a_footer_that_a_crash_left_behind_displaces_no_live_object(monkey
     async def crashed(_: object) -> None:
         await store._pages.sync()
 
-    monkeypatch.setattr(store, "_erase", crashed)
+    monkeypatch.setattr(store._io, "erase", crashed)
     await directory.put(MARKER_NAME, b"first")
     await directory.put("deleted", (zeros := bytes(B)) * 5)
     await directory.put(MARKER_NAME, b"second")
