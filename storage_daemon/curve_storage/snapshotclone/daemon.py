@@ -207,7 +207,7 @@ class SnapshotCloneDaemon:
     async def _resume_restores(self, manager: Manager) -> None:
         await repeat(
             "instant restores",
-            manager.resume_restores,
+            manager.instant_restores.resume,
             interval=_RESUME_SECONDS,
             log=log,
             failure="failed to look for unfinished instant restores; will retry",

@@ -29,7 +29,7 @@ from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
 from curve_storage.snapshotclone.api import service
 from curve_storage.snapshotclone.state.tasks import TargetVolume
-from curve_storage.snapshotclone.steps import context, uploader
+from curve_storage.snapshotclone.steps import task_run, uploader
 from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.telemetry import metrics
 from curve_storage.units import GiB
@@ -48,7 +48,7 @@ OPTIONS = PlaygroundOptions(chunkservers=1, disk_size=24 * GiB, sparse=True, vol
 
 @pytest.fixture
 async def site(playground: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(context, "SAVE_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(task_run, "SAVE_INTERVAL_SECONDS", 0.0)
     made = Site(playground, tmp_path)
     yield made
     await made.reset()

@@ -296,7 +296,7 @@ async def test_restore_ends_again_without_its_backup_if_its_end_is_lost_with_etc
     assert (await describe(admin)).HasField("restore")
     await writer.close()
     await admin.expect({"/new": "wbcd"})
-    await service.manager.resume_restores()
+    await service.manager.instant_restores.resume()
     await service.finish(task.id)
     await admin.snapshot("/new@done")
     await admin.expect({"/new@done": "wbcd"})
@@ -400,7 +400,10 @@ async def test_volume_that_cannot_be_written_holds_up_no_reads_of_another(admin:
         stuck = await begin(service, backup, "/stuck")
         _ = await begin(service, backup)
         await asyncio.sleep(1)
-        reads = [service.manager.fetch(stuck.id, 2 * number * PIECE_BYTES, BLOCK_SIZE) for number in range(100)]
+        reads = [
+            service.manager.instant_restores.fetch(stuck.id, 2 * number * PIECE_BYTES, BLOCK_SIZE)
+            for number in range(100)
+        ]
         assert all(await asyncio.gather(*reads))
         await asyncio.wait_for(admin.expect({"/new": "abcd"}), 5)
 
@@ -427,7 +430,7 @@ async def test_no_piece_is_downloaded_twice(admin: Administrator) -> None:
         task = await begin(service, backup)
         await admin.until("the copy has begun", lambda: downloads)
         for _ in range(2):
-            assert await service.manager.fetch(task.id, CHUNK_SIZE, BLOCK_SIZE) == ""
+            assert await service.manager.instant_restores.fetch(task.id, CHUNK_SIZE, BLOCK_SIZE) == ""
         may_copy.set()
         await service.finish(task.id)
     assert sorted(downloads) == sorted(set(downloads))
@@ -451,7 +454,9 @@ async def test_background_copy_gives_way_also_when_downloads_are_slow(admin: Adm
         task = await begin(service, backup)
         await admin.until("the copy has begun", lambda: copied)
         for number in range(12):
-            assert await service.manager.fetch(task.id, GiB + 2 * number * PIECE_BYTES, BLOCK_SIZE) == ""
+            assert (
+                await service.manager.instant_restores.fetch(task.id, GiB + 2 * number * PIECE_BYTES, BLOCK_SIZE) == ""
+            )
     assert 3 <= sum(copied) <= 5
 
 
@@ -548,7 +553,7 @@ async def test_claim_gets_events_for_progress_stall_and_end(admin: Administrator
     await service.runner.redirect(task.id, step="ended")
     await expect_after(SILENCE_SECONDS + 5, "Warning CurveRestoreStalled: .* service is not working")
     service.store.away = False
-    await service.manager.resume_restores()
+    await service.manager.instant_restores.resume()
     await expect_after(10, "Normal CurveRestored")
     await reporter.reconcile()
     assert not events

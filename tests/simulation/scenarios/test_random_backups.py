@@ -219,7 +219,7 @@ class Run:
         if (instant := self.instant) is None:
             return
         self._may_copy, runner = True, self.service.runner
-        await self.service.manager.resume_restores()
+        await self.service.manager.instant_restores.resume()
         for _ in range(2 * int(DAMAGE_RETRY_SECONDS)):
             if not (run := runner.get_run(instant.task)):
                 break

@@ -24,7 +24,7 @@ from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.proto.mds_pb2 import VolumeRef
 from curve_storage.rpc import holder_messages
-from curve_storage.snapshotclone.replication import blocks, format, runner, transfer, volumes
+from curve_storage.snapshotclone.replication import blocks, format, receiver, reverting, runner
 from curve_storage.snapshotclone.replication.metrics import ReplicationMetrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB, MiB
 from tests.simulation.cluster.two_sites import ServiceMachine, Site, sites
@@ -41,8 +41,8 @@ THIRD = {"data": "cccc", "log": "cccc"}
 def small_objects(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each extent its own object, so that a small point can be half applied."""
     monkeypatch.setattr(blocks, "MAX_EXTENTS", 1)
-    monkeypatch.setattr(transfer, "OBJECTS_PER_MARK", 2)
-    monkeypatch.setattr(volumes, "_REVERTED_CHUNKS", 2)
+    monkeypatch.setattr(receiver, "OBJECTS_PER_MARK", 2)
+    monkeypatch.setattr(reverting, "_REVERTED_CHUNKS", 2)
 
 
 @contextmanager

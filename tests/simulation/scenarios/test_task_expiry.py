@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from curve_storage.snapshotclone.state.tasks import CLEAN_UP, ENDED, Task
-from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks import runner
 from tests.simulation.cluster.administrator import Administrator, run_scenario

@@ -19,7 +19,7 @@ from curve_kube.replication import AWAITS_DATA, ClaimStatus, Drill, Request, Sha
 from curve_kubectl.claim_backups import build_replicated_claim
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.snapshotclone.replication import records
+from curve_storage.snapshotclone.replication.requests import check_request
 from curve_storage.telemetry import metrics
 
 SPEC = {"initialRole": "Standby", "claims": {"namespace": "shop"}}
@@ -475,7 +475,7 @@ def test_created_claim_has_only_the_annotations_by_which_helm_and_cloudnativepg_
 def test_service_accepts_the_description_of_hundreds_of_shared_claims() -> None:
     def check(count: int) -> None:
         entries = [changed(OURS, name=f"data-{number}", manifest="x" * 700) for number in range(count)]
-        records.check_request(pb.ApplyRequest(name="shop", description=claims.encode_shared(entries, {}, "here")))
+        check_request(pb.ApplyRequest(name="shop", description=claims.encode_shared(entries, {}, "here")))
 
     check(300)
     with pytest.raises(InvalidArgument, match="its description"):

@@ -19,7 +19,8 @@ from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.maintenance.collector import Collector
 from curve_storage.snapshotclone.state.tasks import ENDED, Task
 from curve_storage.snapshotclone.steps import backup_steps, volume_pages
-from curve_storage.snapshotclone.steps.context import TaskRun, TermContext
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, BackupHeader

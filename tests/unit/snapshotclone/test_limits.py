@@ -14,8 +14,8 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Overloaded, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.state.tasks import ENDED, Kind, Task, TaskError
-from curve_storage.snapshotclone.steps import context
-from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.steps import context, task_run
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks import runner
@@ -207,7 +207,7 @@ class Backups:
 
 @pytest_asyncio.fixture
 async def backups(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Backups]:
-    monkeypatch.setattr(context, "FAILING_TURN_SECONDS", 0.05)
+    monkeypatch.setattr(task_run, "FAILING_TURN_SECONDS", 0.05)
     monkeypatch.setattr(Backoff, "next", lambda backoff: 0.02)
     backups = Backups()
     yield backups

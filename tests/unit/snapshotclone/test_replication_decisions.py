@@ -13,8 +13,10 @@ from msgspec import structs
 
 from curve_storage.errors import Corruption
 from curve_storage.model.standby_content import PointId
-from curve_storage.snapshotclone.replication import decide
+from curve_storage.snapshotclone.replication import actions as protocol
+from curve_storage.snapshotclone.replication import decide, offers
 from curve_storage.snapshotclone.replication.format import Changes, Damage, Extent, Offer, Role, State
+from curve_storage.snapshotclone.replication.site import Site
 
 Content = frozenset[int]
 
@@ -25,7 +27,7 @@ class Model:
     peer: Model
 
     def __init__(self, name: str, role: Role, rng: random.Random) -> None:
-        self.site = decide.Site(state=State(id=name, role=role, term=0), desired_role=role, is_held=role == "standby")
+        self.site = Site(state=State(id=name, role=role, term=0), desired_role=role, is_held=role == "standby")
         self.content: Content | None = frozenset()
         self.points: dict[PointId, Content] = {}
         self.incomplete: dict[PointId, Content] = {}
@@ -64,45 +66,45 @@ class Model:
         self.set_state(incomplete=max(self.incomplete, default=None))
         self.set_state(points=tuple(sorted(self.points)), deleted_points=tuple(self.shared - self.points.keys()))
 
-    def step(self, *, crashes: bool = False) -> decide.Action | None:
+    def step(self, *, crashes: bool = False) -> protocol.Action | None:
         """Perform the next action or, with `crashes`, only a first part of it."""
         self.set(is_at_head=self.site.is_held and self.content == self.points.get(self.site.state.head, ()))
         action = decide.decide(self.site, self.seen)
         match action:
-            case decide.TakePoint(number) | decide.Demote(number):
+            case protocol.TakePoint(number) | protocol.Demote(number):
                 assert self.content is not None
                 self.points[PointId(number, self.site.state.id, f"{self._rng.getrandbits(32):08x}")] = self.content
                 self.set(is_due=False)
                 self.set_state(last_number=number)
-                if isinstance(action, decide.Demote):
+                if isinstance(action, protocol.Demote):
                     assert self.site.is_forced or not self.site.is_in_use
                     self.set(is_held=True, is_in_use=False)
                     self.set_state(role="primary" if crashes else "standby")
-            case decide.Send(point, base, damage):
+            case protocol.Send(point, base, damage):
                 offer = Offer(point=point, base=base, repaired=damage.id if damage else None)
                 self.uploads[offer.id] = self.points[point] ^ (self.points[base] if base else frozenset())
                 self.shared.add(point)
                 self.set_state(offer=offer)
-            case decide.Publish(state):
+            case protocol.Publish(state):
                 self.history.append(state)
                 self.set(published=state)
-            case decide.Receive(offer):
+            case protocol.Receive(offer):
                 self._receive(offer, crashes=crashes)
-            case decide.DeletePoints(points):
+            case protocol.DeletePoints(points):
                 for each in points[: 1 if crashes else None]:
                     del self.points[each]
-            case decide.Preserve(point):
+            case protocol.Preserve(point):
                 self.diverged.append((self.points | self.incomplete)[point])
                 if not crashes:
                     self.set_state(preserved=(*self.site.state.preserved[-1:], point))
-            case decide.EndForce():
+            case protocol.EndForce():
                 self.set(is_forced=False)
-            case decide.Promote(point, term):
+            case protocol.Promote(point, term):
                 self.content = None if crashes else self.points[point]
                 if not crashes:
                     self.set(is_forced=False)
                     self.set_state(role="primary", term=term)
-            case decide.Release():
+            case protocol.Release():
                 self.set(is_held=False)
         self.shared |= {each for each in self.points if each.author != self.site.state.id}
         self._describe_points()
@@ -181,7 +183,7 @@ def run(seed: int) -> Counter[type]:
 @pytest.mark.timeout(600)
 def test_sites_keep_a_common_point_and_every_write(seeds: range) -> None:
     actions = sum(map(run, seeds), Counter())
-    assert all(actions[each] > 20 for each in get_args(decide.Action) if each is not decide.Remove), actions
+    assert all(actions[each] > 20 for each in get_args(protocol.Action) if each is not protocol.Remove), actions
 
 
 @pytest.mark.parametrize("loser", [0, 1])
@@ -240,16 +242,16 @@ def test_incomplete_point_that_the_other_site_never_had_is_preserved_before_it_i
 def test_primary_that_went_back_in_time_does_not_reuse_the_number_of_an_incomplete_point() -> None:
     own = State(id="a", role="primary", term=0, last_number=2)
     peer = State(id="b", role="standby", term=0, incomplete=PointId(3, "a", "ffffffff"))
-    site = decide.Site(state=own, published=own, desired_role="primary", is_due=True)
-    assert decide.decide(site, peer) == decide.TakePoint(4)
+    site = Site(state=own, published=own, desired_role="primary", is_due=True)
+    assert decide.decide(site, peer) == protocol.TakePoint(4)
 
 
 def test_only_a_lower_point_number_makes_a_state_outdated() -> None:
     def state(number: int, nonce: str) -> State:
         return State(id="a", role="primary", term=0, points=(PointId(number, "a", nonce),))
 
-    assert not decide.has_gone_backwards(state(3, "ffffffff"), state(3, "00000000"))
-    assert decide.has_gone_backwards(state(3, "00000000"), state(2, "ffffffff"))
+    assert not offers.has_gone_backwards(state(3, "ffffffff"), state(3, "00000000"))
+    assert offers.has_gone_backwards(state(3, "00000000"), state(2, "ffffffff"))
 
 
 def test_incomplete_point_with_a_forged_number_is_refused() -> None:

@@ -14,8 +14,8 @@ from curve_storage.snapshotclone.api import rest_actions
 from curve_storage.snapshotclone.replication.manager import ReplicationManager
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.store.format import BackupHeader
-from curve_storage.snapshotclone.tasks.catalog import error_message, task_state
 from curve_storage.snapshotclone.tasks.manager import Manager
+from curve_storage.snapshotclone.tasks.messages import error_message, task_state
 from curve_storage.units import CHUNK_SIZE, MiB
 
 PAGE_BYTES = MiB
@@ -99,7 +99,8 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
 
     async def Fetch(self, request: pb.FetchRequest, context: Any) -> pb.FetchReply:
         offset = request.chunk * CHUNK_SIZE + request.offset
-        return pb.FetchReply(waiting_for=await self._authorize(context).fetch(request.task, offset, request.length))
+        restores = self._authorize(context).instant_restores
+        return pb.FetchReply(waiting_for=await restores.fetch(request.task, offset, request.length))
 
     async def Copy(self, request: pb.CopyRequest, context: Any) -> pb.Task:
         manager = self._authorize(context)

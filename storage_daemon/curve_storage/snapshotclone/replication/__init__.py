@@ -1,8 +1,14 @@
 """Replication of groups of block volumes to a standby site, through the backup store.
 
-`manager` validates requests and stores them as `records`. For each replication, a `runner` observes this site's
-`volumes` and the other site's state in the `bucket`, asks `decide` for the next action, and performs it. `transfer`
-moves the `blocks`, `format` defines the objects, and `status` describes the result to clients.
+`manager` validates `requests` and stores them as `records`, of which the volumes' `labels` have a copy. For each
+replication, a `runner` observes both sites, asks `decide` for the next action, and performs it.
+
+- Decisions, without I/O: `decide`, `role_changes` and `offers` choose one of the `actions` for a `site`.
+- This site: `volumes` reads and marks the volumes and takes points. `membership` adds and retires volumes, `reverting`
+  returns them to a point, and `promotion` changes the role.
+- The other site: `exchange` reads and publishes the states. `sender` and `receiver` move the `blocks` through the
+  `bucket`, in the objects that `format` defines.
+- Clients: `status` and `phase` describe the result.
 
 docs/concepts/replication.md explains the protocol.
 """

@@ -5,7 +5,7 @@ does its work in a background task. A *point* is a snapshot of all its volumes a
 record too, so a request stops the runner before it changes the record, and starts it again afterwards.
 
 Metadata backups do not include the records. After a restore of the metadata, they are therefore rebuilt from the copies
-in the labels of the volumes (see `records`).
+in the labels of the volumes (see `labels`).
 
 A member that *has left* is no longer replicated, but stays in the record until its points are deleted. A deletion only
 marks the record. The runner does the work and then sets `is_removed`, after which the name is free again.
@@ -29,7 +29,7 @@ from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.rpc import holder_messages
-from curve_storage.snapshotclone.replication import format, records, status
+from curve_storage.snapshotclone.replication import format, labels, records, requests, status
 from curve_storage.snapshotclone.replication.bucket import Bucket, SharedStore
 from curve_storage.snapshotclone.replication.records import Member, Record, Settings
 from curve_storage.snapshotclone.replication.runner import Runner
@@ -37,7 +37,7 @@ from curve_storage.snapshotclone.replication.transfer import check_keyring
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
 from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
-from curve_storage.snapshotclone.tasks import supervisor
+from curve_storage.snapshotclone.tasks import snapshot_space, supervisor
 from curve_storage.telemetry import logs
 
 _RECOVERY = "replication-recovery"
@@ -99,7 +99,7 @@ class ReplicationManager:
         return await self._describe(request.name)
 
     async def _apply(self, request: pb.ApplyRequest) -> None:
-        records.check_request(request)
+        requests.check_request(request)
         if not self._has_store:
             raise no_store_error()
         await self._load()
@@ -158,7 +158,7 @@ class ReplicationManager:
         settings = Settings(name=request.name, id=secrets.token_hex(8), created_ms=now_ms, role=role, desired_role=role)
         # A standby learns its volumes from the primary, and ignores those in the request.
         listed = await self._find_members(request) if role == "primary" else []
-        record = records.with_request(Record(settings=settings), request, listed)
+        record = requests.with_request(Record(settings=settings), request, listed)
         async with self._joining:
             self._check_free(request.name, listed)
             await self._context.table.write_state(records.PREFIX + request.name, record)
@@ -174,10 +174,10 @@ class ReplicationManager:
         self._check_free(local.name, listed)
         # A request that changes nothing must not interrupt a transfer. Otherwise, the check and the change are repeated
         # under the lock, because the records may have changed during the wait.
-        if records.with_request(local.record, request, listed) != local.record:
+        if requests.with_request(local.record, request, listed) != local.record:
             async with self._interrupt(runner), self._joining:
                 self._check_free(local.name, listed)
-                await local.save(records.with_request(local.record, request, listed))
+                await local.save(requests.with_request(local.record, request, listed))
                 # The reply must wait until the runner has read the volumes of the new record. See `_find_observed`.
                 runner.is_observed = False
                 runner.error = None
@@ -277,7 +277,7 @@ class ReplicationManager:
             # after a restore is repeated.
             if recovery.restored_ms != restored_ms or has_damaged_record:
                 # The records cannot be trusted, so they are rebuilt from the copies in the labels of the volumes.
-                stored = records.recover(stored, await self._list_labelled())
+                stored = labels.recover(stored, await self._list_labelled())
                 for name in sorted({*stored, *(key.removeprefix(records.PREFIX) for key in states)}):
                     await context.table.write_state(records.PREFIX + name, stored.get(name))
                 await context.table.write_state(_RECOVERY, _Recovery(restored_ms))
@@ -312,17 +312,17 @@ class ReplicationManager:
             for member in runner.local.record.members
             if not member.has_left or any(member.uid in each.snapshots for each in runner.local.points.values())
         ]
-        disks = await supervisor.find_short_disks(self._context, [volume_id for volume_id, _ in members])
+        disks = await snapshot_space.find_short_disks(self._context, [volume_id for volume_id, _ in members])
         for volume_id, runner in members:
             if (disk := disks.get(volume_id)) is None:
                 continue
             # A replication that is stuck keeps old points, which only grow, so it gives way on a less full disk.
             is_late = runner.idle_intervals > _LATE_INTERVALS
-            is_short = disk.used > (supervisor.NEARLY_FULL_DISK if is_late else supervisor.FULL)
+            is_short = disk.used > (snapshot_space.NEARLY_FULL_DISK if is_late else snapshot_space.FULL)
             # Without a point, the next transfer is a full copy. A short disk justifies that only if the snapshots can
             # grow because the volume is open, or already hold space. `is_full=True` makes the second case count.
             if disk.is_volume_at_risk or (
-                is_short and await supervisor.takes_space(self._context, volume_id, is_full=True)
+                is_short and await snapshot_space.takes_space(self._context, volume_id, is_full=True)
             ):
                 was_short = runner.is_short_of_space
                 runner.report_shortage(

@@ -1,12 +1,9 @@
-"""The record of a replication at one site, and how requests change it. This module performs no I/O.
+"""What a site stores in etcd about a replication. This module performs no I/O.
 
-The record is in etcd, but not in the backups of the metadata. Each volume therefore has a copy of the essential part in
-a label, which a restore of the metadata recovers from the chunkservers. The labels are written before anything relies
-on a change. The backup store is never trusted with what a site is, or which volumes it may write to.
+The backup target is never trusted with what a site is, or which volumes it may write to. This record says so.
 
-A *point* is a snapshot of all volumes at one instant (see `decide`). It is *incomplete* if some of those snapshots are
-missing. A *member* is a volume's entry in the record. Its *key* is the name that the user gives it, and its *UID*
-identifies it at both sites.
+A *point* is a snapshot of all volumes at one instant, and newer points sort last. A *member* is a volume's entry in the
+record. Its *key* is the name that the user gives it, and its *UID* identifies it at both sites.
 
 A *forced* change of role does not wait for the other site or for the applications, and may lose writes. A request asks
 for it by quoting the current *force token*, which then changes, so that repeating the request forces nothing.
@@ -14,34 +11,21 @@ for it by quoting the current *force token*, which then changes, so that repeati
 
 from __future__ import annotations
 
-import re
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-
 import msgspec
 from msgspec.structs import replace
 
 from curve_storage.client.replications import (
     DEFAULT_INTERVAL_SECONDS,
-    MAX_DESCRIPTION_BYTES,
-    MAX_GROUP_DESCRIPTION_BYTES,
-    MAX_VOLUMES,
 )
-from curve_storage.errors import InvalidArgument
 from curve_storage.model.standby_content import PointId
-from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
-from curve_storage.snapshotclone.replication.format import MAX_INTERVAL_SECONDS, MAX_KEY_LENGTH, Role
-from curve_storage.units import KiB
+from curve_storage.snapshotclone.replication.format import Role
 
 PREFIX = "replication/"
 """The start of the names of the records among the service's states in etcd."""
 VOLUME_LABEL = "snapshotclone.replication"
 ROLES: dict[int, Role] = {pb.ROLE_PRIMARY: "primary", pb.ROLE_STANDBY: "standby"}
-_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
 _REMEMBERED_POINTS = 8
-_MAX_STANDBY_BYTES = 4 * KiB
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -50,7 +34,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         id: Chosen at random when the replication is created at this site.
         desired_role: The role that the user has requested. `role` follows when the promotion or demotion is done.
-        version: Raised by every change, so that `recover` can tell which label has the newest copy.
+        version: Raised by every change, so that the newest of the copies in the labels can be found.
         term: Raised by each promotion, so that two primaries can tell which one was promoted last.
         turn: Raised when the role changes and when force is granted, which makes the force token invalid.
         is_forced: A forced promotion or demotion is pending.
@@ -134,11 +118,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def shared_points(self) -> set[PointId]:
-        """The points that this site's data continues from, and that the other site may have.
+        """The points whose writes this site's volumes include, and that the other site may have.
 
-        This site reports them even after deleting their snapshots. The report tells the other site: "My volumes include
-        the writes of this point, so you may overwrite your copy." The set must therefore never contain a point whose
-        writes the volumes here lack. The other site would give up the only copy of those writes.
+        This site publishes them even after deleting their snapshots. If the other site finds its newest point among
+        them, it lets its volumes be overwritten. Naming a point whose writes are missing here would thus lose data.
         """
         return {*self.sent_points, *([self.last_point.id] if self.last_point else [])}
 
@@ -156,8 +139,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, sent_points=(*self.sent_points, point)[-_REMEMBERED_POINTS:])
 
     def with_preserved_point(self, point: PointId) -> Record:
-        # Two entries suffice, because `decide` asks about only two points of a standby: its newest complete one and its
-        # incomplete one. The list is kept short because every volume's label has a copy of it.
+        # A change of role preserves at most two points: the newest complete one, and a newer one that has lost some of
+        # its snapshots. Earlier entries are dropped, because every volume's label has a copy of the list.
         return self.with_settings(preserved=(*self.settings.preserved[-1:], point))
 
     def with_settings(self, **changes: object) -> Record:
@@ -175,125 +158,3 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     def with_members(self, *members: Member) -> Record:
         """Return a copy of the record with these volume entries added, replacing any that have the same volume ID."""
         return replace(self, members=tuple({each.volume_id: each for each in (*self.members, *members)}.values()))
-
-
-def label_of(record: Record, member: Member) -> str:
-    """Return the label value with which a volume carries a copy of the replication's settings and of its own entry."""
-    return msgspec.json.encode((record.settings, replace(member, description="")), order="sorted").decode()
-
-
-def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> dict[str, Record]:
-    """Rebuild the records of all replications from the labels of their volumes, and return them by name.
-
-    `stored` has the records in etcd, which may be outdated after a restore of the metadata.
-    """
-    labels = defaultdict[str, list[tuple[Settings, Member]]](list)
-    for volume in volumes:
-        with suppress(msgspec.DecodeError):
-            settings, member = msgspec.json.decode(volume.labels[VOLUME_LABEL], type=tuple[Settings, Member])
-            # Ignore a label that was copied from another volume.
-            if member.volume_id == volume.id:
-                labels[settings.name].append((settings, member))
-    # The labels take precedence, because a stored record may be outdated. Only a replication without active members
-    # has no labels to rely on, so only its stored record is kept as it is.
-    records = {name: replace(each, new_path="") for name, each in stored.items() if not each.active}
-    for name, found in labels.items():
-        newest = max((settings for settings, _ in found), key=lambda each: (each.created_ms, each.version))
-        # The stored record may belong to an earlier replication of the same name.
-        old = stored[name] if name in stored and stored[name].settings.id == newest.id else Record(settings=newest)
-        descriptions = {each.volume_id: each.description for each in old.members}
-        members = [
-            replace(member, description=descriptions.get(member.volume_id, ""))
-            for settings, member in found
-            if settings.id == newest.id
-        ]
-        former_members = tuple(each for each in old.members if each.has_left)
-        # The volumes may be older than the record, and so may lack the writes of the points that it names. Forget those
-        # (see `Record.shared_points`). The runner finds the points that still exist.
-        old = replace(old, last_point=None, sent_points=())
-        records[name] = replace(old, settings=newest, members=former_members, new_path="").with_members(*members)
-    return records
-
-
-def check_request(request: pb.ApplyRequest) -> None:
-    """Raise InvalidArgument if a request is malformed."""
-    keys = [each.key for each in request.volumes]
-    # Whether the request meets each requirement, by the text that describes it.
-    requirements = {
-        "its name must have 1 to 63 lowercase letters, digits, hyphens and dots": bool(_NAME.fullmatch(request.name)),
-        "its role must be primary or standby": request.role in (pb.ROLE_UNSPECIFIED, *ROLES),
-        f"its interval must be at most {MAX_INTERVAL_SECONDS} seconds": request.interval_seconds
-        <= MAX_INTERVAL_SECONDS,
-        "each volume must have a different key": len(set(keys)) == len(keys),
-        f"a key must have 1 to {MAX_KEY_LENGTH} printable characters": all(
-            0 < len(key) <= MAX_KEY_LENGTH and key.isprintable() for key in keys
-        ),
-        f"its description must have at most {MAX_GROUP_DESCRIPTION_BYTES} bytes": len(request.description.encode())
-        <= MAX_GROUP_DESCRIPTION_BYTES,
-        f"a volume's description must have at most {MAX_DESCRIPTION_BYTES} bytes": all(
-            len(each.description.encode()) <= MAX_DESCRIPTION_BYTES for each in request.volumes
-        ),
-        "the standby's directory must start with /": request.standby.directory[:1] in ("", "/"),
-        f"the standby's settings must fit into {_MAX_STANDBY_BYTES} bytes": request.standby.ByteSize()
-        <= _MAX_STANDBY_BYTES,
-    }
-    for requirement, is_met in requirements.items():
-        if not is_met:
-            raise InvalidArgument(
-                f"cannot configure the replication: {requirement}", where=request.name[:80], todo="Correct the request"
-            )
-    _check_count(request.name, len(keys))
-
-
-def _check_count(name: str, count: int) -> None:
-    if count > MAX_VOLUMES:
-        raise InvalidArgument(
-            f"cannot replicate {count} volumes as one group: the limit is {MAX_VOLUMES}",
-            where=name,
-            todo="Use one replication for each application",
-        )
-
-
-def with_request(record: Record, request: pb.ApplyRequest, listed: Sequence[Member]) -> Record:
-    """Return a replication's record with the role, settings and volumes of a configuration request applied.
-
-    `listed` has a new member for each of the request's volumes. A request without volumes leaves the members unchanged,
-    just as a setting that it omits keeps its value.
-    """
-    settings = record.settings
-    standby = request.standby
-    role = ROLES.get(request.role, settings.desired_role)
-    # The token contains `turn`, which rises when force is granted, so a repeated request cannot force twice.
-    grants_force = request.force == settings.force_token
-    record = record.with_settings(
-        desired_role=role,
-        # Force that is still pending lapses if the request asks for another role.
-        is_forced=grants_force or (settings.is_forced and role == settings.desired_role),
-        turn=settings.turn + 1 if grants_force else settings.turn,
-        interval_seconds=request.interval_seconds or settings.interval_seconds,
-        pool=standby.pool or settings.pool,
-        directory=standby.directory or settings.directory,
-        owner=standby.owner or settings.owner,
-        labels=dict(standby.labels) or settings.labels,
-    )
-    # A standby learns its volumes and their descriptions from the primary.
-    if settings.role == "standby":
-        return record
-    record = replace(record, description=request.description or record.description)
-    if listed:
-        present = {(each.key, each.volume_id): each for each in record.active.values()}
-        keys = {each.key for each in listed}
-        # An active member's fate depends on what the request says about its key:
-        #
-        #     the key, with the same volume   It stays, and keeps its UID.
-        #     the key, with another volume    It leaves, and a new member takes the key.
-        #     nothing                         It leaves if `is_listed`, and otherwise stays.
-        #
-        # The next line marks all that may leave. The loop adds the request's volumes, and the later entry wins.
-        changed = [replace(each, has_left=True) for each in present.values() if each.is_listed or each.key in keys]
-        for new in listed:
-            old = present.get((new.key, new.volume_id), new)
-            changed.append(replace(old, description=new.description or old.description, is_listed=True))
-        record = record.with_members(*changed)
-        _check_count(settings.name, len(record.active))
-    return record

@@ -6,4 +6,5 @@
 - `volume_steps`, `instant_restore`: create a volume from a backup or a snapshot.
 - `directory_steps`: back up and restore a quota directory, which `directory_reader` reads from the store.
 - `context`, `slots`: the connections, memory and bandwidth that all tasks share.
+- `task_run`: the progress, retries and snapshot of one task. `written_blocks` reads the chunks of that snapshot.
 """

@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, suppress
 from msgspec.structs import replace
 
 from curve_storage.errors import Aborted, Corruption, CurveError, FailedPrecondition, NotFound, PermissionDenied
-from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader, choose_packs_to_retire
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Index

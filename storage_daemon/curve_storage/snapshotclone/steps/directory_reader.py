@@ -23,7 +23,7 @@ from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import OBJECT_SIZE, QuotaUsage
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeSlice
-from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemDecoder, TreeTotals

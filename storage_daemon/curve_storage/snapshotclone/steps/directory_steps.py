@@ -46,8 +46,9 @@ from curve_storage.fs.snapshots import capture, catalog, object_copier, restore
 from curve_storage.proto import filesystems_pb2
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import backup_steps
-from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TaskRun, TermContext
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TermContext
 from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, declared_tree
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_packer import Origin, Packer, Part

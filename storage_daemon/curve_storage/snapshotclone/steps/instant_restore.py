@@ -39,8 +39,9 @@ from curve_storage.errors import (
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.state.tasks import TaskError
-from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TaskRun
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
 from curve_storage.snapshotclone.steps.slots import TransferState
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import Literal
 
 from curve_storage.aio.repeat import idle, note_progress
 
@@ -23,6 +24,7 @@ URGENT_PER_OTHER = 10
 _URGENT_PAUSE_SECONDS = 1.0
 """A restore keeps its precedence for this long between two transfers."""
 _POLL_SECONDS = 0.05
+SlotKind = Literal["normal", "spare", "retry"]
 
 
 class Slots:
@@ -38,48 +40,54 @@ class Slots:
     def __init__(self, count: int, *, spare: int, retry: int) -> None:
         self._normal = asyncio.Semaphore(count)
         self._retry = asyncio.Semaphore(retry)
-        self._spare = spare
+        self.free_spares = spare
         self.queued = 0
 
     @asynccontextmanager
-    async def hold(self, was_stuck: Callable[[], bool]) -> AsyncIterator[Callable[[], bool]]:
-        """Hold a slot, which is a retry slot if `was_stuck` returns true.
-
-        Call the yielded function when the work gets stuck. It moves the work to a spare slot if one is free, and
-        returns whether the work now holds no normal slot.
-        """
-        # The semaphore that the work holds. Once the work runs, None means that it is in a spare slot.
-        lane: asyncio.Semaphore | None = None
-
-        def step_aside() -> bool:
-            nonlocal lane
-            if lane is self._normal and self._spare:
-                self._spare = self._spare - 1
-                lane = None
-                self._normal.release()
-            return lane is not self._normal
-
+    async def hold(self, was_stuck: Callable[[], bool]) -> AsyncIterator[HeldSlot]:
+        """Hold a slot, which is a retry slot if `was_stuck` returns true."""
         self.queued += 1
         try:
-            if not was_stuck():
-                await self._normal.acquire()
-                # The work may have become stuck elsewhere while this call waited.
-                if was_stuck():
-                    self._normal.release()
-                else:
-                    lane = self._normal
-            if lane is None:
-                await self._retry.acquire()
-                lane = self._retry
+            slot = HeldSlot(self, await self._acquire(was_stuck))
         finally:
             self.queued -= 1
         try:
-            yield step_aside
+            yield slot
         finally:
-            if lane is None:
-                self._spare += 1
-            else:
-                lane.release()
+            self.release(slot.kind)
+
+    async def _acquire(self, was_stuck: Callable[[], bool]) -> SlotKind:
+        if not was_stuck():
+            await self._normal.acquire()
+            # The work may have become stuck elsewhere while this call waited.
+            if not was_stuck():
+                return "normal"
+            self._normal.release()
+        await self._retry.acquire()
+        return "retry"
+
+    def release(self, kind: SlotKind) -> None:
+        if kind == "normal":
+            self._normal.release()
+        elif kind == "retry":
+            self._retry.release()
+        else:
+            self.free_spares += 1
+
+
+@dataclass
+class HeldSlot:
+    """The slot that one piece of work occupies."""
+
+    slots: Slots
+    kind: SlotKind
+
+    def move_to_spare(self) -> None:
+        """Exchange a normal slot for a spare one, because the work is stuck. This does nothing if no spare is free."""
+        if self.kind == "normal" and self.slots.free_spares:
+            self.slots.free_spares -= 1
+            self.slots.release("normal")
+            self.kind = "spare"
 
 
 @dataclass
@@ -123,8 +131,9 @@ class TransferSlots:
         def mark_late() -> None:
             nonlocal timer, is_late
             state.is_late = is_late = True
-            # If no spare slot is free, try again later.
-            if not step_aside():
+            slot.move_to_spare()
+            # If no spare slot was free, try again later.
+            if slot.kind == "normal":
                 timer = loop.call_later(1.0, mark_late)
 
         if state.is_urgent:
@@ -133,7 +142,7 @@ class TransferSlots:
             with idle():
                 await self._give_way()
         try:
-            async with self._slots.hold(lambda: state.is_late) as step_aside:
+            async with self._slots.hold(lambda: state.is_late) as slot:
                 await asyncio.sleep(get_delay())
                 timer = loop.call_later(LATE_SECONDS, mark_late)
                 try:

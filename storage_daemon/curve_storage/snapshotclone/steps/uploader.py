@@ -41,7 +41,7 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.crypto.encryption import Cipher
 from curve_storage.crypto.keyring import KEY_BYTES
 from curve_storage.errors import Corruption
-from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import (
     Blob,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from curve_storage.errors import Corruption
-from curve_storage.snapshotclone.steps.context import TaskRun
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import Index, Page, Piece
 

@@ -15,8 +15,9 @@ from functools import partial
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
-from curve_storage.snapshotclone.steps.context import TaskRun, data_bytes, written_end, written_start
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
+from curve_storage.snapshotclone.steps.written_blocks import data_bytes, written_end, written_start
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content, SourcePage, SourcePiece
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 

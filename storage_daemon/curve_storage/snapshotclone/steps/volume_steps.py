@@ -39,7 +39,9 @@ from curve_storage.model.holder import TaskHolder, TaskRole
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.state.tasks import Task
-from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TaskRun, TermContext, data_bytes, read_chunk
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
+from curve_storage.snapshotclone.steps.task_run import TaskRun
+from curve_storage.snapshotclone.steps.written_blocks import data_bytes, read_chunk
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
 from curve_storage.units import CHUNK_SIZE, KiB

@@ -1,42 +1,40 @@
-"""List and look up backups, combining the indexes in the store with the tasks that are changing them.
+"""List and look up backups, combining what the backup target (the *store*) has with the tasks that are running.
 
-A backup's *description* is the header of its index. A *series* is the set of backups of one volume. While a task
-creates or deletes a backup, the task's record says what state the backup is in, whatever the store lists.
+A backup's *description* (`BackupHeader`) is read from the store, and cached in `repository.known`. A backup is
+*unreadable* if its description is corrupt, or is *refused* because it needs a missing key or a newer version. A
+*series* is the set of backups of one volume.
 
-A backup's task has the ID of the backup. A backup is *changing* while its task decides its state: while it is running,
-has failed, or is being deleted or has just been. The *tag* of a name is a short hash that is part of the backup's ID,
-and so is known even if the description is unreadable.
-
-A *verification* is the stored result of checking a backup's data. `repository.known` caches the results of reading
-indexes. A backup is *unreadable* in the last two of these cases:
-
-    readable   The description is cached in `headers`.
-    refused    The index is intact, but needs a missing key or a newer version. The error is cached in `refusals`.
-    damaged    The index is corrupt. Nothing is cached.
+A *task* is the record of a long operation. The task that creates or deletes a backup has the backup's ID. A backup is
+*changing* while that task is running, has failed to create it, or has just deleted it. The task then determines the
+backup's state, whatever the store lists.
 """
 
 from __future__ import annotations
 
 import heapq
 import sys
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import islice
-from typing import Any, NamedTuple
-
-from msgspec.structs import asdict
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.backups import name_tag
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone.state.tasks import Task, TaskError
-from curve_storage.snapshotclone.state.verifications import Verification
+from curve_storage.snapshotclone.state.tasks import Task
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.store.repository import UNREADABLE, within
+from curve_storage.snapshotclone.tasks.latest import select_latest
+from curve_storage.snapshotclone.tasks.messages import (
+    abridge,
+    backup_state,
+    describe_stored,
+    error_message,
+    message_fields,
+    task_state,
+)
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
 
 _TIMEOUT_SECONDS = 20.0
@@ -48,65 +46,6 @@ Stored = dict[str, BackupHeader | CurveError]
 """The description of some backups, or why it cannot be read, by their IDs."""
 Filter = Callable[[BackupHeader], bool]
 """Selects backups. An unreadable one has nothing but its ID."""
-
-
-def error_message(error: TaskError | None) -> pb.Error | None:
-    return pb.Error(**asdict(error)) if error else None
-
-
-def task_state(task: Task) -> pb.State.ValueType:
-    if not task.ended:
-        return pb.STATE_RUNNING
-    return pb.STATE_FAILED if task.error else pb.STATE_DONE
-
-
-def _backup_state(task: Task) -> pb.State.ValueType:
-    """Return the state of the backup that a task creates or deletes."""
-    if task.kind == "delete":
-        # A deletion that has failed leaves the backup complete.
-        return pb.STATE_DONE if task.error else pb.STATE_DELETING
-    return task_state(task)
-
-
-class _Candidate(NamedTuple):
-    """A backup that may be among the latest. `source` is its task, its description, or why it is unreadable."""
-
-    taken_ms: int
-    id: str
-    source: Task | BackupHeader | CurveError
-
-
-class _NewestOfEachKind:
-    """Selects the backups for `Catalog.list_latest`. `verified` has the latest verification of each, by its ID."""
-
-    def __init__(self, verified: Mapping[str, Verification]) -> None:
-        self._verified = verified
-        self.selected: dict[Hashable, _Candidate] = {}
-
-    def consider(self, backup_id: str, source: Task | BackupHeader | CurveError) -> None:
-        if isinstance(source, Task):
-            state = _backup_state(source)
-            taken_ms = source.source.created_ms
-        elif isinstance(source, BackupHeader):
-            state = pb.STATE_DONE
-            taken_ms = source.created_ms
-        else:
-            state = pb.STATE_UNSPECIFIED
-            taken_ms = 0
-        if state == pb.STATE_DELETING:
-            return
-        kind = self._kind_of(backup_id, state)
-        rival = self.selected.get(kind)
-        if rival is None or (taken_ms, backup_id) > (rival.taken_ms, rival.id):
-            self.selected[kind] = _Candidate(taken_ms, backup_id, source)
-
-    def _kind_of(self, backup_id: str, state: pb.State.ValueType) -> Hashable:
-        """Return a value that is equal for the backups of which only the newest is listed."""
-        verification = self._verified.get(backup_id)
-        if verification is not None and verification.is_damaged:
-            # Backups share data, so one lost object can damage many. None of them may hide another.
-            return backup_id
-        return format.series_of(backup_id), state, verification is not None
 
 
 class Catalog:
@@ -127,7 +66,7 @@ class Catalog:
         """Return one page of backups in order of ID, and whether more may follow.
 
         The page starts after the ID `after`, and has about `limit` backups, or BACKUPS_PER_PAGE by default.
-        An unreadable backup matches a `name` whose tag is in its ID.
+        A backup's ID contains a short hash of its name, the *tag*, by which even an unreadable backup matches `name`.
         """
         tag = name_tag(name)
 
@@ -135,25 +74,20 @@ class Catalog:
             may_have_name = bool(tag and not header.name and format.with_tag([header.id], tag))
             return (may_have_name or name in ("", header.name)) and wanted(header)
 
-        # Changing backups are described from their tasks, and all others from the store. Tasks start and end during
-        # the listing, so the changing ones are determined three times. This first time catches a backup that finishes
-        # meanwhile: the store's list may lack it, and it is no longer changing afterwards.
-        before = self._list_changing()
+        changing_before = self._list_changing()
         repository = self._context.repository
         limit = limit or BACKUPS_PER_PAGE
 
         async def read() -> Stored:
-            # The second time only avoids reading the indexes of changing backups.
+            # Changing backups are described from their tasks, so their descriptions need not be read.
             ids = await repository.list_ids(series, name) - self._list_changing()
             return await self._read_stored([key for key in ids if key > after], matches, limit)
 
         stored = await within(_TIMEOUT_SECONDS, read(), repository.where)
         # A full page ends at its last stored backup. Tasks with later IDs belong to the next page.
         last = max(stored) if len(stored) >= limit else None
-        found = {key: _describe_stored(key, each) async for key, each in cooperatively(stored.items())}
-        # The third time adds the tasks that have started meanwhile. A task overrides what the store has said.
-        for task_id in (before | self._list_changing()) & self._context.table.tasks.keys():
-            task = self._runner.get(task_id)
+        found = {key: describe_stored(key, each) async for key, each in cooperatively(stored.items())}
+        for task_id, task in self._get_overriding_tasks(changing_before).items():
             is_on_page = after < task_id and (last is None or task_id <= last)
             if matches(task.source) and is_on_page and series in ("", format.series_of(task_id)):
                 found[task_id] = self.describe(task)
@@ -174,38 +108,17 @@ class Catalog:
         Those kinds are running, failed, unreadable, unverified, and verified as intact. Once the descriptions are
         cached, the cost depends on the number of series, tasks and damaged backups, and not of healthy backups.
         """
-        before = self._list_changing()
+        changing_before = self._list_changing()
         repository = self._context.repository
-        known = repository.known
-
         verified = await self._context.verifications.read()
-        fresh = await within(_TIMEOUT_SECONDS, self._read_unread(), repository.where)
-        # As in `list_page`, a task that has finished during the listing still describes its backup.
-        changing = (before | self._list_changing()) & self._context.table.tasks.keys()
-        tasks = {key: self._runner.get(key) for key in changing}
-
-        # This part does not pause, because a backup that left the cache meanwhile would seem not to exist.
-        newest = _NewestOfEachKind(verified)
-        for key, task in tasks.items():
-            newest.consider(key, task)
-        # Besides the tasks, only a few backups can be the newest of their kind. These are the ones just read, which
-        # include all with a damaged index, the verified ones, and those that the loop adds.
-        keys = [*fresh, *verified]
-        for series in known.by_series:
-            # Add the series' newest unverified backup, and any one of its refused backups, whose times are unknown.
-            unverified = (each.id for each in known.newest_first(series) if each.id not in verified)
-            for ids in (unverified, known.refused_in(series)):
-                keys += islice((key for key in ids if key not in tasks), 1)
-        for key in keys:
-            stored = known.headers.get(key) or known.refusals.get(key) or fresh.get(key)
-            if stored and key not in tasks:
-                newest.consider(key, stored)
-
+        just_read = await within(_TIMEOUT_SECONDS, self._read_unread(), repository.where)
+        tasks = self._get_overriding_tasks(changing_before)
+        selected = select_latest(tasks=tasks, verified=verified, just_read=just_read, cache=repository.known)
         latest = []
-        async for each in cooperatively(newest.selected.values()):
+        async for each in cooperatively(selected):
             source = each.source
-            backup = self.describe(source) if isinstance(source, Task) else _describe_stored(each.id, source)
-            latest.append(_abridge(backup, verified.get(each.id)))
+            backup = self.describe(source) if isinstance(source, Task) else describe_stored(each.id, source)
+            latest.append(abridge(backup, verified.get(each.id)))
         return latest
 
     async def find(self, reference: str) -> pb.Backup:
@@ -220,7 +133,7 @@ class Catalog:
                 # The listing may be wrong or out of date.
                 reading = self._read_stored([reference], lambda header: True)
                 stored = await within(_TIMEOUT_SECONDS, reading, self._context.repository.where)
-                found = [_describe_stored(key, each) for key, each in stored.items()]
+                found = [describe_stored(key, each) for key, each in stored.items()]
         elif "/" in path:
             found = [
                 each for each in await self.list_backups(name=name) if (each.volume_path, each.name) == (path, name)
@@ -245,8 +158,8 @@ class Catalog:
     def describe(self, task: Task) -> pb.Backup:
         """Return the backup that a task creates or deletes."""
         return pb.Backup(
-            **_message_fields(task.source),
-            state=_backup_state(task),
+            **message_fields(task.source),
+            state=backup_state(task),
             percent=task.percent,
             error=error_message(self._runner.get_error(task)),
         )
@@ -259,6 +172,15 @@ class Catalog:
             if (task.kind == "delete" and not task.error)
             or (task.kind == "backup" and task_state(task) != pb.STATE_DONE)
         }
+
+    def _get_overriding_tasks(self, changing_before: set[str]) -> dict[str, Task]:
+        """Return the tasks whose state overrides a listing of the store that has just ended, by ID.
+
+        These are the tasks of the backups that are changing now, or were when the listing began. A backup that has
+        finished in between is no longer changing, but the listing may have missed it.
+        """
+        ids = (changing_before | self._list_changing()) & self._context.table.tasks.keys()
+        return {task_id: self._runner.get(task_id) for task_id in ids}
 
     async def _read_unread(self) -> Stored:
         """Read and return all descriptions that are not cached, including those that leave the cache meanwhile."""
@@ -300,24 +222,3 @@ class Catalog:
 
         await gather_or_cancel(read() for _ in range(min(len(ids), _PARALLEL_READS)))
         return found
-
-
-def _abridge(backup: pb.Backup, verification: Verification | None) -> pb.LatestBackup:
-    kept = ("id", "name", "state", "volume_path", "created_ms", "percent", "error", "stored_bytes")
-    latest = pb.LatestBackup(backup=pb.Backup(**{name: getattr(backup, name) for name in kept}))
-    latest.series = format.series_of(backup.id)
-    if verification:
-        latest.verified_ms = verification.time_ms
-        latest.damaged = verification.is_damaged
-    return latest
-
-
-def _message_fields(header: BackupHeader) -> dict[str, Any]:
-    """Return the fields of a `Backup` message that come from the backup's description."""
-    return asdict(header) | {"properties": header.properties.to_parameters()}
-
-
-def _describe_stored(backup_id: str, stored: BackupHeader | CurveError) -> pb.Backup:
-    if isinstance(stored, CurveError):
-        return pb.Backup(id=backup_id, state=pb.STATE_FAILED, error=error_message(TaskError.of(stored)))
-    return pb.Backup(**_message_fields(stored), state=pb.STATE_DONE, percent=100)

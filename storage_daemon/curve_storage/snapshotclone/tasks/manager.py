@@ -1,19 +1,12 @@
 """Validate requests and turn them into tasks. A repeated request returns the task of the first one.
 
 A *task* is the record in etcd of a long operation, which `TaskRunner` carries out in named steps. The record remains
-for a while after the task has ended. A *run* is the execution of an unfinished task in this process. To *redirect* a
-task is to interrupt it, change its record and continue from there.
+for a while after the task has ended. To *redirect* a task is to interrupt it, change its record and continue from
+there. The task that creates or deletes a backup has the backup's ID. All other tasks have random IDs.
 
-A backup's task has the backup's ID, and so has the task that later deletes it. All other tasks have random IDs. `sn` is
-the number of a snapshot, and is 0 while the task has not taken its own yet.
-
-A *series* is the set of backups of one volume. A backup's *index* is the object that describes it, and its header has
-the backup's name, so a backup without a name is one whose index is unreadable. An *instant* restore creates a usable
-volume first, and copies the data afterwards. A *partial* restore writes zeros for data that is lost.
-
-A backup holds either a block volume or a quota directory of a shared file system, in which case `source.filesystem` is
-set. `Task.volume_id` identifies the volume or directory that a task creates, and is 0 until that exists. `user` is set
-only for requests through the REST interface.
+A task's `source` describes the backup, volume or quota directory that it reads. `source.filesystem` is set for a quota
+directory. `source.sn` is the number of its snapshot, or 0 while the task has yet to take one. `user` is set only for
+requests through the REST interface.
 """
 
 from __future__ import annotations
@@ -32,18 +25,15 @@ from curve_storage.client.backups import STAGING_DIRECTORY, name_tag, reserved_n
 from curve_storage.errors import (
     AlreadyExists,
     Cancelled,
-    Corruption,
     CurveError,
     FailedPrecondition,
     InUse,
     InvalidArgument,
-    NotFound,
     OutOfRange,
     Unavailable,
 )
-from curve_storage.model import volume_properties
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.state.tasks import DELETE_SNAPSHOT, TargetVolume, Task, TaskError
 from curve_storage.snapshotclone.steps import directory_steps
@@ -51,8 +41,10 @@ from curve_storage.snapshotclone.steps.backup_steps import check_encrypted
 from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
 from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
 from curve_storage.snapshotclone.store import format
-from curve_storage.snapshotclone.store.format import BackupHeader
-from curve_storage.snapshotclone.tasks.catalog import Catalog, error_message
+from curve_storage.snapshotclone.tasks import repetition, sources
+from curve_storage.snapshotclone.tasks.catalog import Catalog
+from curve_storage.snapshotclone.tasks.instant_restores import InstantRestores
+from curve_storage.snapshotclone.tasks.messages import error_message
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
 from curve_storage.units import format_size
 from curve_storage.untrusted import shell_word
@@ -71,6 +63,7 @@ class Manager:
         self._metadata = metadata
         self.runner = TaskRunner(context)
         self.catalog = Catalog(context, self.runner)
+        self.instant_restores = InstantRestores(context, self.runner, self.catalog)
 
     def describe(self) -> pb.BackupStatus:
         """Return the location of the store and the state of the metadata backups."""
@@ -99,6 +92,7 @@ class Manager:
         readable = [each for each in manifests if not isinstance(each, CurveError)]
         # A metadata backup needs the key that seals it, and the master keys that wrap the keys of its volumes.
         metadata = Counter(key for each in readable for key in {each.key, *each.master_keys})
+        # A backup has no name if its description cannot be read.
         unreadable = sum(not each.name for each in listed) + len(manifests) - len(readable)
         uses = [
             pb.KeyUse(key=key, active=key == sealer.active_key, backups=backups[key], metadata_backups=metadata[key])
@@ -125,12 +119,13 @@ class Manager:
                 self.context, request.directory, request.snapshot
             )
         else:
-            source, created_ms = await self._describe_source(request.volume, request.sn)
+            source, created_ms = await sources.describe_volume(self.context, request.volume, request.sn)
         check_encrypted(source, self.context.repository)
         subject = request.directory or source.volume_id
         # The random part of the ID ends with a hash of the name, so that a backup can be found without reading it.
         tag = name_tag(name)
         backup_id = format.make_id(secrets.token_bytes(8 - len(tag)) + tag, source.cluster_id, subject, created_ms)
+        # A series is the set of backups of one volume or directory. Names are unique within it.
         series = format.series_of(backup_id)
         async with self.context.lock(f"{series}@{name}"):
             siblings = await self.catalog.list_backups(series=series)
@@ -166,7 +161,7 @@ class Manager:
         """Start or return the task that deletes a backup. Raise InUse while another task is reading the backup."""
         backup = await self.catalog.find(reference)
         # An instant restore that has lost its task still needs the backup, and must be found by the check below.
-        await self.resume_restores()
+        await self.instant_restores.resume()
         # `_submit` takes the same lock, so no task can start to read the backup between the check and the deletion.
         async with self.context.lock(f"use of {backup.id}"):
             for task in self.runner.list_tasks():
@@ -178,7 +173,9 @@ class Manager:
                         + (" to finish" if task.instant else f", or run: curve backup cancel {shell_word(task.id)}"),
                     )
             if backup.id not in self.context.table.tasks:
-                return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
+                return await self.runner.submit(
+                    Task(id=backup.id, kind="delete", source=sources.describe_backup(backup))
+                )
             if (task := self.runner.get(backup.id)).kind == "delete" and not task.error:
                 return task
             # The record of the backup's own task, or of a failed deletion, becomes that of this deletion. It restarts
@@ -189,8 +186,8 @@ class Manager:
 
     async def verify(self, reference: str) -> Task:
         backup = await self.catalog.find(reference)
-        # A backup without a name has an unreadable index, which the task reports like any other damage.
-        source = _finished_header(backup) if backup.name else _header_of(backup)
+        # A backup without a name has an unreadable description, which the task reports like any other damage.
+        source = sources.describe_finished_backup(backup) if backup.name else sources.describe_backup(backup)
         async with self.context.lock(f"verification of {source.id}"):
             for task in self.runner.list_tasks():
                 if (task.kind, task.source.id) == ("verify", source.id) and not task.ended:
@@ -202,11 +199,12 @@ class Manager:
     ) -> Task:
         """Start a restore. With `allow_loss`, data that is lost reads as zeros, and the task lists it.
 
-        With `instant`, the volume is usable when this returns. A later request with `allow_loss` applies to its task.
+        With `instant`, the volume is usable when this returns, and its data is copied afterwards. A later request with
+        `allow_loss` then applies to the running task.
         """
-        if allow_loss and (unfinished := await self._accept_loss(reference, target.path)):
+        if allow_loss and (unfinished := await self.instant_restores.accept_loss(reference, target.path)):
             return unfinished
-        source = _finished_header(await self.catalog.find(reference))
+        source = sources.describe_finished_backup(await self.catalog.find(reference))
         if instant and source.filesystem:
             raise InvalidArgument(
                 "only a block volume can be restored instantly", where=reference, todo="Omit --instant"
@@ -214,50 +212,8 @@ class Manager:
         task = Task(id="", kind="restore", source=source, target=target, user=user, partial=allow_loss, instant=instant)
         return await (self._create_directory(task) if source.filesystem else self._create_volume(task))
 
-    async def _accept_loss(self, reference: str, path: str) -> Task | None:
-        """Let the unfinished instant restore of a backup at `path` write zeros for what is lost, if there is one."""
-        backup_id = reference if format.is_id(reference) else (await self.catalog.find(reference)).id
-        for run in self.runner.list_runs():
-            task = run.task
-            has_volume = task.instant and task.source.id == backup_id and task.volume_id > 0
-            if has_volume and task.volume_id == await self._find_volume_id(path):
-                try:
-                    await self.context.repository.read_index(backup_id)
-                except (NotFound, Corruption):
-                    # Without its index the whole backup is lost, and all the rest of the volume would become zeros.
-                    # That takes a flag of its own, because an earlier `partial` did not agree to a loss of this size.
-                    return await self.runner.redirect(task.id, partial=True, without_index=True)
-                return task if task.partial else await self.runner.redirect(task.id, partial=True)
-        return None
-
-    async def fetch(self, task_id: str, offset: int, length: int) -> str:
-        """Restore a range of a volume ahead of the rest of an instant restore, because a read is waiting for it.
-
-        Returns "" if that is done, or else the cause of the delay.
-        """
-        # The volume may have lost its task. This starts one, which serves the reader's next request.
-        if (run := self.runner.get_run(task_id)) is None:
-            await self.resume_restores()
-        return await run.fetch(offset, length) if run and run.fetch else "the restore task is starting"
-
-    async def resume_restores(self) -> None:
-        """Start a task for each volume that is being restored and has none, as after a restore of the metadata."""
-        async with self.context.lock("instant restores"):
-            running = {task.id for task in self.runner.list_tasks() if not task.ended}
-            for volume in (await self.context.mds.restores.List(mds_pb2.Empty())).entries:
-                # Tasks start and end during the request. `running` covers one that has ended since, whose volume may
-                # still be listed. `get_run` covers one that has started since.
-                if (task_id := volume.restore.task) not in running and self.runner.get_run(task_id) is None:
-                    source = BackupHeader(id=volume.restore.backup)
-                    target = TargetVolume(path=volume.path)
-                    task = Task(id=task_id, kind="restore", source=source, target=target, instant=True)
-                    # Prefer the task's old record if there is one. The volume exists, so only its data remains to be
-                    # copied.
-                    task = self.context.table.tasks.get(task_id, task)
-                    await self.runner.submit(replace(task, step="fill", volume_id=volume.id, error=None))
-
     async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
-        source, _ = await self._describe_source(volume, sn)
+        source, _ = await sources.describe_volume(self.context, volume, sn)
         return await self._create_volume(
             Task(id="", kind="copy", source=source, target=target, temporary_snapshot=not sn, user=user)
         )
@@ -268,7 +224,7 @@ class Manager:
         The task becomes a copy if the MDS refuses to let the clone share its source's data, for example because the
         source's disks lack the space. Otherwise it ends as soon as the clone exists.
         """
-        source, _ = await self._describe_source(volume, 0)
+        source, _ = await sources.describe_volume(self.context, volume, 0)
         task = await self._create_volume(Task(id="", kind="clone", source=source, target=target, user=user))
         # Between two polls, the task may end and be reopened by a request to flatten the clone (to make it independent
         # of its source). `flatten` therefore counts as having ended.
@@ -284,37 +240,6 @@ class Manager:
                 f"this {task.kind} task can no longer be cancelled", where=task_id, todo="See `curve backup tasks`"
             )
         return task
-
-    async def _describe_source(self, reference: mds_pb2.VolumeRef, sn: int) -> tuple[BackupHeader, int]:
-        """Describe a volume or one of its snapshots, and also return the volume's creation time."""
-        context = self.context
-        snapshot = None
-        if sn:
-            snapshot = await context.mds.snapshots.Get(snapshots_pb2.SnapshotRef(volume=reference, sn=sn))
-        try:
-            volume = await context.get_volume(mds_pb2.VolumeRef(id=snapshot.volume_id) if snapshot else reference)
-        except NotFound:
-            if snapshot is None:
-                raise
-            # A snapshot can outlive its volume.
-            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms)
-        if volume.directory:
-            raise InvalidArgument("this is a directory", where=volume.path, todo="Give the path of a volume")
-        header = BackupHeader(
-            id="",
-            cluster_id=await context.get_cluster_id(),
-            volume_id=volume.id,
-            volume_path=snapshot.volume_path if snapshot else volume.path,
-            owner=(snapshot or volume).owner,
-            pool=(snapshot or volume).pool,
-            size=(snapshot or volume).size,
-            sn=sn,
-            created_ms=snapshot.created_ms if snapshot else 0,
-            volume_labels=dict(volume.labels),
-            source_encrypted=(snapshot or volume).encrypted,
-            properties=volume_properties.from_reply((snapshot or volume).properties),
-        )
-        return header, volume.created_ms
 
     async def _create_volume(self, task: Task) -> Task:
         """Start a task that creates a volume, and return once the MDS has accepted the volume's size and pool."""
@@ -334,13 +259,13 @@ class Manager:
                 where=target.path,
                 todo=f"Ask for at least {format_size(task.source.size)}",
             )
-        # `restored_ms` is the time at which the MDS's metadata was last recovered from a backup. The task records it to
-        # notice a later recovery. That could move its finished volume, already in use, back to STAGING_DIRECTORY, where
-        # the task must then neither overwrite nor delete it.
         async with self.context.lock(target.path):
-            started = await self._find_earlier(task, self._find_volume_id) or await self._submit(
-                replace(task, restored_ms=await get_restore_time(self.context))
-            )
+            started = await self._find_earlier(task, partial(sources.find_volume_id, self.context))
+            if started is None:
+                # The task records when the MDS's metadata was last recovered from a backup, to notice if that happens
+                # again while it runs.
+                started = await self._submit(replace(task, restored_ms=await get_restore_time(self.context)))
+        # `volume_id` is 0 until the task has created its volume.
         return await self._wait_until(started.id, lambda task: bool(task.volume_id))
 
     async def _create_directory(self, task: Task) -> Task:
@@ -351,39 +276,14 @@ class Manager:
             await directory_steps.check_target(self.context, task)
             return await self._submit(replace(task, id=str(uuid.uuid4())))
 
-    async def _find_volume_id(self, path: str) -> int:
-        try:
-            return (await self.context.get_volume(mds_pb2.VolumeRef(path=path))).id
-        except NotFound:
-            return 0
-
     async def _find_earlier(self, task: Task, find_id: Callable[[str], Awaitable[int]]) -> Task | None:
         """Return the task that `task` repeats, or None if its target is free. Raise AlreadyExists otherwise.
 
-        `find_id` returns the `Task.volume_id` of whatever has a path, or 0.
+        `find_id` returns the ID of the volume or directory at a path, or 0.
         """
         path = task.target.path
         earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
-        present = await find_id(path)
-        # `occupied` means that the task cannot have the path. The first reason is that the path does not hold what the
-        # request expects. It expects nothing (0), or else the volume that it `replaces`, which must still be there.
-        occupied = present != task.target.replaces
-        # The second reason is an unfinished task for the same path, even if its volume has not appeared there yet.
-        for other in earlier:
-            if other.instant and other.volume_id not in (0, present):
-                # Its volume was renamed or deleted, which frees the path.
-                continue
-            # The other task is still creating something at the path, or has created what is there now.
-            if not other.ended or (occupied and other.volume_id == present):
-                if _request_of(other) == _request_of(task):
-                    return other
-                occupied = True
-        if occupied:
-            kind = "file or directory" if task.source.filesystem else "volume"
-            raise AlreadyExists(
-                f"a {kind} exists or is being created at this path", where=path, todo="Choose another path"
-            )
-        return None
+        return repetition.find_repeated(task, earlier, id_at_path=await find_id(path))
 
     async def _submit(self, task: Task) -> Task:
         """Start a task, unless its record is too large or its backup is being deleted."""
@@ -391,7 +291,7 @@ class Manager:
             raise InvalidArgument(f"the labels exceed {format_size(_MAX_RECORD_BYTES)}", todo="Use shorter labels")
         async with self.context.lock(f"use of {task.source.id}"):
             if (other := self.context.table.tasks.get(task.source.id)) and other.kind == "delete" and not other.error:
-                raise _being_deleted(task.source.id)
+                raise sources.being_deleted_error(task.source.id)
             return await self.runner.submit(task)
 
     async def _wait_until(self, task_id: str, has_started: Callable[[Task], bool]) -> Task:
@@ -409,34 +309,3 @@ class Manager:
                 )
             await asyncio.sleep(0.02)
         return task
-
-
-def _request_of(task: Task) -> tuple[object, ...]:
-    """Return what must be equal for a request to count as a repetition."""
-    source = task.source
-    target = task.target
-    # The number of a temporary snapshot was not part of the request, and a repetition has none yet.
-    sn = 0 if task.temporary_snapshot else source.sn
-    settings = target.size, target.max_files, target.pool, target.owner, task.encrypts_target
-    return task.kind, source.id, source.volume_id, sn, settings, task.user, task.partial, task.instant
-
-
-def _finished_header(backup: pb.Backup) -> BackupHeader:
-    """Return the description of a complete backup. Raise CurveError if it is in any other state."""
-    if backup.state == pb.STATE_FAILED:
-        raise to_exception(backup.error)
-    if backup.state == pb.STATE_DELETING:
-        raise _being_deleted(backup.id)
-    if backup.state == pb.STATE_RUNNING:
-        raise FailedPrecondition("the backup is not finished", where=backup.id, todo="See `curve backup tasks`")
-    return _header_of(backup)
-
-
-def _header_of(backup: pb.Backup) -> BackupHeader:
-    fields = {name: getattr(backup, name) for name in BackupHeader.__struct_fields__}
-    fields["properties"] = volume_properties.from_reply(backup.properties)
-    return msgspec.convert(fields, BackupHeader)
-
-
-def _being_deleted(reference: str) -> NotFound:
-    return NotFound("the backup is being deleted", where=reference, todo="Choose another one: curve backup list")

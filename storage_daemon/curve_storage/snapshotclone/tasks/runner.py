@@ -38,7 +38,8 @@ from curve_storage.snapshotclone.steps import (
     volume_pages,
     volume_steps,
 )
-from curve_storage.snapshotclone.steps.context import TaskRun, TermContext
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.telemetry import logs, metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
 

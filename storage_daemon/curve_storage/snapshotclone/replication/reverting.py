@@ -1,0 +1,154 @@
+"""Return the volumes of a standby to a recovery point. Every operation can be repeated after an interruption.
+
+A *point* is a group of snapshots, one for each volume at the same instant. A *member* is a volume's entry in the
+replication. Its UID identifies it at both sites, and stays the same if the standby has to create the volume again.
+
+The MDS records what each standby volume contains. `local.mark` changes that record, and `local.content` reads it. A
+volume is marked as `Reverting` before the first write, and as `AtPoint` or `Empty` after the last one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterable, Sequence
+from contextlib import aclosing
+from datetime import UTC, datetime
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.snapshot_reader import ChunkChange
+from curve_storage.errors import NoSpace
+from curve_storage.model.standby_content import AtPoint, Empty, Reverting
+from curve_storage.proto import snapshots_pb2
+from curve_storage.proto.mds_pb2 import VolumeRef
+from curve_storage.snapshotclone.replication import blocks
+from curve_storage.snapshotclone.replication.records import Member
+from curve_storage.snapshotclone.replication.volumes import DIVERGED_LABEL, SITE_LABEL, LocalVolumes, Point
+from curve_storage.snapshotclone.tasks import snapshot_space
+from curve_storage.units import CHUNK_SIZE
+
+_SPACE_CHECK_SECONDS = 2.0
+_REVERTED_CHUNKS = 16384
+"""The number of chunks whose bitmaps are in memory while a volume is reverted."""
+
+
+async def preserve(local: LocalVolumes, point: Point) -> None:
+    """Revert the volumes to a recovery point, and keep that content in snapshots that only a user deletes."""
+    await return_to(local, point)
+    # Leave out the volumes that could not be reverted because they are not part of the point.
+    if members := [each for each in local.record.active.values() if local.content(each) == AtPoint(point.label.id)]:
+        name = f"diverged-{datetime.fromtimestamp(point.label.taken_ms // 1000, UTC):%Y%m%d-%H%M%S}"
+        await local.take_snapshots(
+            f"{name}-{point.label.id.nonce}", members, {DIVERGED_LABEL: local.name}, AtPoint(point.label.id)
+        )
+
+
+async def return_to(local: LocalVolumes, point: Point) -> None:
+    """Revert the standby volumes to the content that they have in a recovery point.
+
+    A volume is normally reverted by rewriting its changed blocks, which takes space but keeps the next transfer
+    small. If its disks are too full for that, it is rolled back to the snapshot instead.
+
+    Raises:
+        NoSpace: A disk has become full meanwhile. The next call needs no space on it.
+    """
+
+    members = [each for each in local.record.active.values() if each.uid in point.snapshots and local.is_held(each)]
+    for member in await _find_without_room(local, members, point):
+        await _roll_back(local, member, point)
+    is_done = asyncio.Event()
+
+    async def revert_all() -> None:
+        width = local.context.config.parallel_chunks
+        for first in range(0, len(members), width):
+            await gather_or_cancel(revert(local, each, point) for each in members[first : first + width])
+        is_done.set()
+
+    async def watch_space() -> None:
+        # A write to a full disk does not fail, but waits for longer than a failover may take.
+        while not is_done.is_set():
+            try:
+                async with asyncio.timeout(_SPACE_CHECK_SECONDS):
+                    await is_done.wait()
+            except TimeoutError:
+                if await _find_without_room(local, members, point):
+                    raise NoSpace("cannot revert the volumes: a disk is full; rolling them back instead") from None
+
+    await gather_or_cancel([revert_all(), watch_space()])
+
+
+async def _find_without_room(local: LocalVolumes, members: Sequence[Member], point: Point) -> list[Member]:
+    """Return the members that have no room for `revert`, and can be rolled back instead."""
+    # A volume can be rolled back only to a snapshot of its own. That of a volume that was created again is not.
+    changed = {
+        each.volume_id: each
+        for each in members
+        if local.content(each) != AtPoint(point.label.id) and point.snapshots[each.uid].volume_id == each.volume_id
+    }
+    disks = await snapshot_space.find_short_disks(local.context, list(changed))
+    # A volume is at risk if the MDS will soon block its writes for lack of space.
+    return [changed[key] for key, disk in disks.items() if disk.used > snapshot_space.FULL or disk.is_volume_at_risk]
+
+
+async def _roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
+    """Return a volume to a point without taking space. Its next transfer is as large as a full copy."""
+    content = Reverting(secrets.token_hex(4))
+    await local.mark(member, content)
+    reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=point.snapshots[member.uid].sn)
+    await local.context.mds.snapshots.Rollback(
+        snapshots_pb2.RollbackRequest(
+            snapshot=reference, request_id=f"revert-{content.nonce}", holder=local.encode_holder(content)
+        )
+    )
+    await local.mark(member, AtPoint(point.label.id))
+
+
+async def revert(local: LocalVolumes, member: Member, point: Point | None) -> None:
+    """Give a standby volume the content that it has in a recovery point, or make it empty if `point` is None.
+
+    This rewrites the changed blocks. A snapshot rollback would give the volume new chunks, after which every block
+    would count as changed.
+    """
+    content = AtPoint(point.label.id) if point else Empty()
+    if local.content(member) == content:
+        return
+    # A snapshot that an interrupted revert has left would keep every block that is overwritten below.
+    await local.delete_stray_snapshots()
+    async with local.open_for_writing(member, Reverting(secrets.token_hex(4))) as volume:
+        snapshot = point.snapshots[member.uid] if point else None
+        # Without a snapshot of this very volume to compare with, start from an empty volume.
+        if snapshot is None or snapshot.volume_id != member.volume_id:
+            await volume.discard(0, volume.size)
+        if snapshot is not None:
+            async with await local.open_snapshot(snapshot) as reader:
+                # The snapshot belongs to another volume if this one has been created again since.
+                is_own = snapshot.volume_id == member.volume_id
+                changes = _list_changes(local, member, snapshot.sn) if is_own else reader.chunks()
+                async for batch in blocks.divide(reader, changes):
+                    await blocks.write(volume, await blocks.read(reader, batch))
+    await local.mark(member, content)
+
+
+async def _list_changes(local: LocalVolumes, member: Member, base_sn: int) -> AsyncIterable[ChunkChange]:
+    """Yield a volume's changes since the snapshot `base_sn`.
+
+    Only snapshots can be compared, so this takes a temporary one of the temporary content. It is deleted before any
+    change is yielded, because it would otherwise keep every block that the caller overwrites. That needs the
+    changes in memory, so a large volume is handled in rounds of `_REVERTED_CHUNKS`.
+    """
+    offset = 0
+    labels = {SITE_LABEL: local.record.settings.id}
+    while True:
+        name = f"replication-{local.name}-revert-{secrets.token_hex(4)}"
+        found = list[ChunkChange]()
+        temporary = await local.take_snapshots(name, [member], labels, local.content(member))
+        async with await local.open_snapshot(temporary) as reader, aclosing(reader.chunks(base_sn, offset)) as changes:
+            while len(found) < _REVERTED_CHUNKS and (change := await anext(changes, None)):
+                found.append(change)
+        await local.delete_group(name)
+        async for each in cooperatively(found):
+            yield each
+        if len(found) < _REVERTED_CHUNKS:
+            return
+        offset = (found[-1].index + 1) * CHUNK_SIZE

@@ -1,0 +1,50 @@
+"""What one site of a replication knows about itself when it decides on its next action.
+
+A *point* is a recovery point: a snapshot of all volumes at one instant. A site's *head* is its newest complete point.
+The two sites communicate by publishing their `State` in the backup target.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from curve_storage.model.standby_content import PointId
+from curve_storage.snapshotclone.replication.format import Role, State
+
+
+@dataclass(frozen=True, kw_only=True)
+class Site:
+    """The input of the protocol's decisions, apart from the other site's state.
+
+    Attributes:
+        state: What the site would publish now. Its `offer` describes the point that it has uploaded last.
+        desired_role: The role that the user has requested.
+        published: The state that it has recently published, if any.
+        is_forced: The user has requested a change of role that does not wait for the other site or the applications.
+        busy_points: The points that full copies or backups are reading.
+        is_held: A volume is attached to the replication, so that no node can write to it. Those of a standby are.
+        is_in_use: A node or a client has a volume.
+        is_at_head: Its volumes are attached to the replication, and equal its head.
+        is_demotion_interrupted: A demotion has taken the volumes from their nodes, but has not taken its final point.
+        has_lost_volume: Its newest point has lost some of its snapshots, so the head is an older point.
+        is_empty: It has no volumes.
+        is_due: It is time for the next point.
+        is_short_of_space: Its points take space that applications need.
+        may_finish: A forced promotion has not tried to receive the other site's last point yet.
+    """
+
+    state: State
+    desired_role: Role
+    published: State | None = None
+    is_forced: bool = False
+    is_deleting: bool = False
+    busy_points: frozenset[PointId] = frozenset()
+    is_held: bool = False
+    is_in_use: bool = False
+    is_at_head: bool = False
+    is_demotion_interrupted: bool = False
+    has_lost_volume: bool = False
+    is_empty: bool = False
+    is_due: bool = False
+    is_short_of_space: bool = False
+    may_finish: bool = False

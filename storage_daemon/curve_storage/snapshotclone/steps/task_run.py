@@ -1,0 +1,183 @@
+"""One execution of a task: its progress, its share of the service's limits, and its snapshot.
+
+A *task* is the record in etcd of a backup, restore or copy, which runs as a sequence of steps. Each step gets the
+`TaskRun`. Two limits apply to it:
+
+- Each transfer of a chunk needs a *transfer slot*, and is subject to the rate limit.
+- A backup needs an *upload slot* for as long as it buffers data. It holds the slot for one *turn*, which ends when it
+  records its progress in the backup target as a *checkpoint*.
+
+A backup or copy reads from a snapshot. Unless the request names one, the task has a *temporary* snapshot, which it
+deletes afterwards. The CSI driver may have taken (*reserved*) that snapshot in advance.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from curve_storage.aio.backoff import Backoff
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone.state.tasks import Task, TaskError
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TermContext
+from curve_storage.snapshotclone.steps.slots import HeldSlot, TransferState
+from curve_storage.telemetry import logs, metrics
+
+T = TypeVar("T")
+SAVE_INTERVAL_SECONDS = 1.0
+FAILING_TURN_SECONDS = 60.0
+"""How long a backup may repeat one request in its slot while other backups wait for a slot."""
+MAX_LISTED_PROBLEMS = 500
+_transferred = metrics.counter(
+    "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
+)
+log = logs.get("snapshotclone")
+
+
+class TaskRun:
+    """A task in execution. `waiting` is the error because of which its current step is being retried."""
+
+    def __init__(self, context: TermContext, task: Task) -> None:
+        self.context = context
+        self.task = task
+        self.waiting: TaskError | None = None
+        self.fetch: Callable[[int, int], Awaitable[str]] | None = None
+        """Set by an instant restore, whose volume is already in use: restores the range that a read needs."""
+        self.lost_uploads = 0
+        """How often the backup target has lost objects that this run had uploaded."""
+        self.transfer_state = TransferState(is_urgent=task.kind in ("restore", "copy", "clone"))
+        self._upload_slot: HeldSlot | None = None
+        self._saved_at = context.clock.monotonic()
+
+    async def save(self, **changes: Any) -> None:
+        self._saved_at = self.context.clock.monotonic()
+        await self.context.table.put(replace(self.task, **changes))
+        # Concurrent transfers may have made progress in the meantime.
+        self.task = replace(self.task, **changes)
+
+    async def advance(self, done_bytes: int, **changes: Any) -> None:
+        """Add to the task's progress, and store it now and then."""
+        self.task = replace(self.task, done_bytes=self.task.done_bytes + done_bytes, **changes)
+        self.waiting = None
+        if self.context.clock.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS:
+            await self.save()
+
+    def report_problem(self, problem: str) -> None:
+        """Record something that is damaged or missing. The task lists the first ones, and the log has all."""
+        if problem not in (problems := self.task.problems):
+            log.warning("a backup is damaged", task=self.task.id, backup=self.task.source.id, problem=problem)
+            problems = (*problems, problem[:300])[:MAX_LISTED_PROBLEMS]
+            self.task = replace(self.task, problems=problems, problem_count=self.task.problem_count + 1)
+
+    async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+        """Repeat a request to the backup store while its error is retryable, so that the step keeps its work.
+
+        A backup whose request fails leaves its upload slot to a healthy one, by moving to a spare slot if one is free.
+        If other backups are still queued after FAILING_TURN_SECONDS, this raises the error. That ends the turn, and the
+        backup later continues from its checkpoint.
+        """
+        clock = self.context.clock
+        backoff = Backoff(0.2, 30.0)
+        began = clock.monotonic()
+        while True:
+            try:
+                result = await request(*arguments)
+            except CurveError as error:
+                if not error.retryable:
+                    raise
+                self.waiting = TaskError.of(error)
+                if self._upload_slot is not None:
+                    self._upload_slot.move_to_spare()
+                    # Spare slots are limited too, so the turn must end in time whether or not the move has succeeded.
+                    if self.context.uploads.queued and clock.monotonic() >= began + FAILING_TURN_SECONDS:
+                        raise
+                log.warning("a request to the backup target failed; will retry", task=self.task.id, error=str(error))
+                await asyncio.sleep(backoff.next())
+            else:
+                self.waiting = None
+                return result
+
+    @asynccontextmanager
+    async def upload_turn(self) -> AsyncIterator[None]:
+        """Hold an upload slot for one turn. Backups that are retrying after an error queue separately from the rest."""
+        async with self.context.uploads.hold(was_stuck=lambda: self.waiting is not None) as slot:
+            self._upload_slot = slot
+            try:
+                yield
+            finally:
+                self._upload_slot = None
+
+    @asynccontextmanager
+    async def within_limits(self, size: int) -> AsyncIterator[None]:
+        """Wait until the limits on rate and memory allow the transfer of a chunk of `size` bytes, and count it."""
+        context = self.context
+        async with context.transfers.hold(
+            self.transfer_state, lambda: context.rate_limit.take(size, context.clock.monotonic())
+        ):
+            yield
+        _transferred.labels(self.task.kind).inc(size)
+
+    async def transfer(
+        self,
+        remaining: Mapping[int, int],
+        total_bytes: int,
+        move: Callable[[int], Awaitable[None]],
+        later_bytes: int = 0,
+    ) -> None:
+        """Call `move` for chunks within the limits on rate and memory, and record the progress.
+
+        `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done,
+        except for the `later_bytes` that further calls will transfer.
+        """
+        indexes = sorted(remaining)
+        width = self.context.config.parallel_chunks
+        done = total_bytes - later_bytes - sum(remaining.values())
+
+        async def move_limited(index: int) -> None:
+            async with self.within_limits(remaining[index]):
+                await move(index)
+
+        # This save also stops an instance that has lost its leadership before it writes any data. The cursor, before
+        # which all chunks are done, must not be beyond the first remaining chunk.
+        await self.save(done_bytes=done, total_bytes=total_bytes, cursor=min([self.task.cursor, *indexes[:1]]))
+        for start in range(0, len(indexes), width):
+            batch = indexes[start : start + width]
+            await gather_or_cancel(map(move_limited, batch))
+            await self.advance(sum(remaining[index] for index in batch), cursor=batch[-1] + 1)
+
+    @property
+    def temporary_snapshot_name(self) -> str:
+        # The name is that of the reserved snapshot, if the task has one.
+        return self.task.snapshot or f"snapshotclone-{self.task.id}"
+
+    async def take_snapshot(self) -> None:
+        """Take the task's temporary snapshot, unless the task already has a snapshot."""
+        source = self.task.source
+        # `sn` is the number of the snapshot, and is 0 until there is one.
+        if source.sn:
+            return
+        request = snapshots_pb2.CreateRequest(
+            volumes=[mds_pb2.VolumeRef(id=source.volume_id)],
+            name=self.temporary_snapshot_name,
+            labels={TASK_LABEL: self.task.id},
+            # This permits the snapshot even if those of the volume have reached their limit on space.
+            for_backup=self.task.kind == "backup",
+        )
+        snapshot = (await self.context.mds.snapshots.Create(request)).snapshots[0]
+        await self.save(source=replace(source, sn=snapshot.sn, size=snapshot.size, created_ms=snapshot.created_ms))
+
+    async def delete_temporary_snapshot(self) -> None:
+        if self.task.temporary_snapshot:
+            await self.context.delete_snapshot(self.task.source.volume_id, self.temporary_snapshot_name)
+
+    async def open_snapshot(self) -> aclosing[SnapshotReader]:
+        source = self.task.source
+        reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=source.volume_id), sn=source.sn)
+        return aclosing(await SnapshotReader.open(self.context.cluster, reference, timeout=IO_TIMEOUT_SECONDS))
