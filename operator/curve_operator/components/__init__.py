@@ -6,7 +6,7 @@ because no other daemon waits for them.
 
 `replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the one PodDisruptionBudget of
 all daemons with data on a node. `daemon_placement` computes where all daemons run. `local_pools` plans the
-chunkservers of local pools, after all components.
+chunkservers of local pools, after all components, and `local_rollout` their restarts.
 """
 
 from curve_operator.components import chunkserver, etcd, mds, metaserver, snapshotclone

@@ -15,8 +15,9 @@ from typing import NamedTuple, Protocol
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator.api.cluster_status import DaemonCount
+from curve_operator.etcd.context import EtcdContext
 from curve_operator.etcd.member_list import MemberList
-from curve_operator.etcd.member_sync import EtcdContext, sync_members
+from curve_operator.etcd.member_sync import sync_members
 from curve_operator.etcd.next_change import NextChange, next_change
 from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.observed import (
@@ -62,17 +63,20 @@ class PlanContext:
         return next_change(self.etcd, self.membership) if self.membership.members else NextChange()
 
     @property
-    def etcd_has_two_voters(self) -> bool:
-        """Whether etcd has two voters now or after the next change, in which case the quorum needs both."""
+    def etcd_voters_after_change(self) -> int:
+        """The number of voters that etcd has once the next change, if any, is made."""
         change = self.etcd_next.change
         voters = [each.name for each in self.membership.voters]
-        after = len(voters)
-        if change is not None:
-            if change.step == "promote":
-                after += 1
-            elif change.step == "remove" and change.member in voters:
-                after -= 1
-        return 2 in (len(voters), after)
+        if change is not None and change.step == "promote":
+            return len(voters) + 1
+        if change is not None and change.step == "remove" and change.member in voters:
+            return len(voters) - 1
+        return len(voters)
+
+    @property
+    def etcd_has_two_voters(self) -> bool:
+        """Whether etcd has two voters now or after the next change, in which case the quorum needs both."""
+        return 2 in (len(self.membership.voters), self.etcd_voters_after_change)
 
     @property
     def etcd_endpoints(self) -> list[str]:

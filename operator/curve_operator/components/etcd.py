@@ -24,7 +24,7 @@ from curve_operator.components.base import SOME_MISSING, CertificateRequest, Pla
 from curve_operator.etcd import data_adoption, member_list
 from curve_operator.etcd.member_list import Member, MemberList
 from curve_operator.kube.secrets import data
-from curve_operator.model.actions import Apply, ConditionUpdate, Plan
+from curve_operator.model.actions import Apply, ChangeEtcd, ConditionUpdate, Plan
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG, TLS
 from curve_operator.model.etcd_status import NOSPACE
 from curve_operator.model.placement import ClusterLayout, SpreadProgress
@@ -105,8 +105,8 @@ def objects(context: PlanContext) -> list[Manifest]:
     if settings.etcd.external:
         return []
     ports = {"client": settings.etcd.client_port, "peer": settings.etcd.peer_port, "http": 2381}
-    # `etcd_has_two_voters` is already true if the next membership change will lead to two voters.
-    max_unavailable = int(not context.etcd_has_two_voters)
+    # The budget must be strict before a membership change leads to two voters.
+    max_unavailable = 0 if context.etcd_has_two_voters else 1
     # Members with host directories are covered by the shared budget in `disruption_budget`.
     own_budget = (
         [manifests.disruption_budget(settings, NAME, max_unavailable)] if settings.etcd.claim is not None else []
@@ -117,13 +117,6 @@ def objects(context: PlanContext) -> list[Manifest]:
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
     """Plan the members' StatefulSets and ConfigMap, and at most one membership change.
 
-    The steps are:
-
-    1. Store the member list. A membership change is postponed until the stored list is up to date.
-    2. Roll out the StatefulSets. Running members restart only if the quorum can spare one.
-    3. Make the membership change, unless it has to wait for a stricter PodDisruptionBudget.
-    4. Report members that share a node, and the quorum.
-
     The result says whether etcd serves, and whether all members run with the desired configuration.
     """
     settings = context.settings
@@ -133,105 +126,135 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         plan.conditions.append(
             ConditionUpdate("EtcdReady", None, "External", f"etcd at {', '.join(settings.etcd.external)}")
         )
-        return Progress(True, True)
-    if not membership.members:
+        return Progress(serves=True, done=True)
+    if condition := _find_reason_not_to_run(context, plan):
+        plan.conditions.append(condition)
+        return Progress(serves=False, done=False)
+    if advice := data_adoption.adoption_advice(settings, observed, majority_lost=membership.lost_since is not None):
+        plan.wait_for(advice)
+    change = _plan_member_list(context, plan)
+    is_rolled_out = _plan_members(context, plan, is_membership_changing=change is not None)
+    if change is not None and not _must_wait_for_budget(context, plan):
+        plan.add(change)
+    _report_moves(context, plan)
+    has_quorum = 2 * count(context).ready > len(membership.voters)
+    _report(context, plan, context.etcd_next.waiting, quorum=has_quorum)
+    return Progress(serves=has_quorum, done=is_rolled_out)
+
+
+def _find_reason_not_to_run(context: PlanContext, plan: Plan) -> ConditionUpdate | None:
+    """Return the EtcdReady condition if no member can run yet, and plan what has to happen first."""
+    if not context.membership.members:
         plan.wait_for("a node for etcd: none of the nodes in spec exists")
-        plan.conditions.append(ConditionUpdate("EtcdReady", False, "NoNodes", "no node can hold etcd's data"))
-        return Progress(False, False)
-    if data_adoption.plan_stop_for_adoption(settings, observed, plan):
+        return ConditionUpdate("EtcdReady", False, "NoNodes", "no node can hold etcd's data")
+    if data_adoption.plan_stop_for_adoption(context.settings, context.observed, plan):
         plan.wait_for(
             f"the current etcd members to stop, so that those in annotation {names.ANNOTATION_ETCD_MEMBERS} can start"
         )
-        plan.conditions.append(
-            ConditionUpdate(
-                "EtcdReady",
-                False,
-                "AdoptingExistingData",
-                "stopping the current etcd members so that the members listed in the annotation "
-                f"{names.ANNOTATION_ETCD_MEMBERS} can start with their existing data. No action is required",
-            )
+        return ConditionUpdate(
+            "EtcdReady",
+            False,
+            "AdoptingExistingData",
+            "stopping the current etcd members so that the members listed in the annotation "
+            f"{names.ANNOTATION_ETCD_MEMBERS} can start with their existing data. No action is required",
         )
-        return Progress(False, False)
-    if advice := data_adoption.adoption_advice(settings, observed, majority_lost=membership.lost_since is not None):
-        plan.wait_for(advice)
-    # `waiting` says why the next change cannot be made yet, if there is such a reason.
-    change, waiting = context.etcd_next
-    if membership != member_list.load_stored(settings, observed):
-        # `membership` includes what has just been observed, and the ConfigMap does not yet. Store it in this reconcile,
-        # and change etcd in a later one. For example, the stored list may still allow a learner to start without data.
-        # If it were promoted now and then lost its disk, it would vote without the entries that it has acknowledged.
-        change = None
-    elif change is not None and change.step == "defragment":
+    return None
+
+
+def _plan_member_list(context: PlanContext, plan: Plan) -> ChangeEtcd | None:
+    """Plan the ConfigMap with the member list, and return the change to etcd that may be made in this reconcile.
+
+    A change waits until the stored list is up to date. For example, that list may still allow a learner to start
+    without data. If it were promoted now and then lost its disk, it would vote without the entries that it has
+    acknowledged.
+    """
+    membership = context.membership
+    is_stored = membership == member_list.load_stored(context.settings, context.observed)
+    change = context.etcd_next.change if is_stored else None
+    if change is not None and change.step == "defragment":
         # The stored time spaces out the defragmentations of the members.
         membership = replace(membership, defragmented=context.now)
-    plan_objects(plan, [_config_map(settings, membership)], observed.objects)
+    plan_objects(plan, [_config_map(context.settings, membership)], context.observed.objects)
+    return change
+
+
+def _plan_members(context: PlanContext, plan: Plan, *, is_membership_changing: bool) -> bool:
+    """Plan the members' StatefulSets, and return whether all members run with the desired configuration."""
+    settings = context.settings
+    observed = context.observed
+    members = context.membership.members
     # Keep the token of the existing members. The default contains the resource's UID, which changes if the resource is
     # restored from a backup.
     token = observed.etcd_token()
     trust = _trust(context)
     # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
-    placed = [each for each in membership.members if each.node or not context.etcd.uses_host_paths]
-    # This count only decides about restarts. It covers learners too. A voter that responds counts even if its pod is
-    # unready, because Kubernetes can leave it so after its node recovers, which would block the rollout.
-    ready = sum(
-        context.etcd.is_ready(each) or (each.votes and each.name in observed.etcd.statuses)
-        for each in membership.members
-    )
-    members = len(membership.members)
-    # `gate` says why no running member may be restarted now.
-    gate = "" if ready == members else f"{ready} of {members} etcd members are ready"
-    # Restarts also wait during a membership change, and with two voters, where a restart would lose the quorum. This
-    # protects a working quorum, so it applies only if one has answered in this reconcile (`known`).
-    if observed.etcd.known and (change or len(membership.voters) == 2):
-        gate = gate or "the etcd membership is changing"
-    secrets = [observed.get(Secret, settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
-    certified = None not in secrets
-    if not certified:
-        gate = "their certificates must be issued first"
+    placed = [each for each in members if each.node or not context.etcd.uses_host_paths]
     done = plan_rollout(
         plan,
         "etcd member(s)",
         [workload(settings, each.name, each.node, token, trust) for each in placed],
         observed.objects,
-        gate=gate,
+        gate=_find_restart_blocker(context, is_membership_changing=is_membership_changing),
         pods=observed.pods_of,
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,
     )
-    # Make the change, unless it leads to two voters and the budget that forbids their eviction is not stored yet.
-    # `etcd_has_two_voters` means "now or after the change". With `!= 2` voters now, it means "after the change".
-    if change is not None and not (
-        context.etcd_has_two_voters and len(membership.voters) != 2 and _budget_changes(plan)
-    ):
-        plan.add(change)
-    # This only reports members that share a node. `next_change` moves them, by adding one before it removes another.
-    nodes = [each.node for each in membership.voters]
-    if observed.etcd.known and len(set(nodes)) < len(nodes) and context.etcd.uses_host_paths:
-        # A move is under way if there is a surplus member, and is about to start if there is a better node. `shunned`
-        # has the nodes to avoid, because a member has recently failed to join there.
-        moving = members > settings.etcd.count or context.etcd.placement.better_node(
-            nodes, membership.shunned, context.now
-        )
-        plan.spread += (
-            [SpreadProgress(MOVING, "etcd members that share a node are being moved, one at a time")] if moving else []
-        )
-    # Unlike `ready` above, this counts only voters with a ready pod, as the EtcdReady condition does.
-    quorum = 2 * count(context).ready > len(membership.voters)
-    _report(context, plan, waiting, quorum=quorum)
-    return Progress(quorum, done and certified and len(placed) == members)
+    return done and _has_certificates(context) and len(placed) == len(members)
 
 
-def _budget_changes(plan: Plan) -> bool:
-    """Return whether the plan creates or updates a PodDisruptionBudget.
+def _has_certificates(context: PlanContext) -> bool:
+    settings = context.settings
+    secrets = [context.observed.get(Secret, settings.tls_secret(role)) for role in (NAME, names.ETCD_CLIENT)]
+    return None not in secrets
 
-    If so, an etcd membership change that results in two voters waits for the next reconcile. The quorum then needs
-    both, and until the stricter budget is stored, one of them could be evicted.
+
+def _find_restart_blocker(context: PlanContext, *, is_membership_changing: bool) -> str:
+    """Return why no running member may be restarted now, or ""."""
+    if not _has_certificates(context):
+        return "their certificates must be issued first"
+    members = context.membership.members
+    responding = context.observed.etcd.statuses
+    # A voter that responds counts even if its pod is unready. Kubernetes can leave it so after its node recovers, which
+    # would block the rollout.
+    working = sum(context.etcd.is_ready(each) or (each.votes and each.name in responding) for each in members)
+    if working < len(members):
+        return f"{working} of {len(members)} etcd members are ready"
+    # A restart could lose the quorum in these two cases. If no quorum has answered, there is none to protect.
+    has_quorum_answered = context.observed.etcd.known
+    if has_quorum_answered and (is_membership_changing or len(context.membership.voters) == 2):
+        return "the etcd membership is changing"
+    return ""
+
+
+def _must_wait_for_budget(context: PlanContext, plan: Plan) -> bool:
+    """Return whether the next change leads to two voters, and their PodDisruptionBudget is not stored yet.
+
+    The quorum then needs both, and until the stricter budget is stored, one of them could be evicted.
     """
-    return any(isinstance(each, Apply) and each.manifest["kind"] == "PodDisruptionBudget" for each in plan.actions)
+    leads_to_two_voters = len(context.membership.voters) != 2 and context.etcd_voters_after_change == 2
+    return leads_to_two_voters and any(
+        isinstance(each, Apply) and each.manifest["kind"] == "PodDisruptionBudget" for each in plan.actions
+    )
+
+
+def _report_moves(context: PlanContext, plan: Plan) -> None:
+    """Report if members that share a node are being moved apart, which adds one member before it removes another."""
+    membership = context.membership
+    nodes = [each.node for each in membership.voters]
+    is_node_shared = context.etcd.uses_host_paths and len(set(nodes)) < len(nodes)
+    if not is_node_shared or not context.observed.etcd.known:
+        return
+    is_under_way = len(membership.members) > context.settings.etcd.count
+    # `shunned` has the nodes to avoid, because a member has recently failed to join there.
+    if is_under_way or context.etcd.placement.better_node(nodes, membership.shunned, context.now):
+        plan.spread.append(SpreadProgress(MOVING, "etcd members that share a node are being moved, one at a time"))
 
 
 def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> None:
-    """Set the EtcdReady condition, with recovery instructions if etcd has lost its quorum."""
+    """Set the EtcdReady condition, with recovery instructions if etcd has lost its quorum.
+
+    `waiting` says why the next membership change cannot be made yet, or is "".
+    """
     settings = context.settings
     membership = context.membership
     counted = count(context)

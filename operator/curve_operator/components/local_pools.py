@@ -11,29 +11,23 @@ until its disk is replaced or emptied.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from datetime import timedelta
 
-from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import ContainerStatus, Pod
-from curve_kube.objects.workloads import PodDisruptionBudget, StatefulSet
+from curve_kube.objects.workloads import PodDisruptionBudget
 from curve_operator import names
 from curve_operator.components import chunkserver, replica_server, snapshotclone
 from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progress
+from curve_operator.components.local_rollout import START_TIMEOUT, is_running, plan_local_rollout
 from curve_operator.model.actions import ConditionUpdate, Delete, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
-from curve_operator.model.observed import containers_ready, is_rolled_out, is_up, parse_time, pod_failure, ready_since
-from curve_operator.model.placement import Slot, tolerates_taints
+from curve_operator.model.observed import pod_failure
+from curve_operator.model.placement import Slot
 from curve_operator.planning import manifests
-from curve_operator.planning.rollout import has_same_template, plan_objects, plan_rollout
+from curve_operator.planning.rollout import plan_objects
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.untrusted import shell_word
 
 CONDITION = "LocalPoolsReady"
-START_TIMEOUT = timedelta(minutes=10)
-"""How long the operator waits for a local chunkserver that it has created or restarted."""
-MAX_FAILED_NODES = 2
-"""A rollout stops when the chunkservers of this many nodes have not come back, because the change is then suspect."""
 MAX_CREATIONS = 8
 """The most pools that one reconcile creates. Each takes seconds, during which the operator does nothing else."""
 _SLOW_RESTARTS = 4
@@ -62,7 +56,8 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
         blocker = "the other daemons must be updated first"
     daemons = chunkserver.daemons_of(context.settings)
     desired = [*map(daemons.workload, slots), *(daemons.removed_workload(context, plan, item) for item in leaving)]
-    _plan_rollout(context, plan, {each["metadata"]["name"]: each for each in desired}, retired, blocker)
+    by_name = {each["metadata"]["name"]: each for each in desired}
+    plan_local_rollout(context, plan, by_name, retired=retired, blocker=blocker)
     _plan_retries(context, plan, [slot for slot in slots if slot.name in retired])
     _plan_creation(context, plan, slots)
     _report(context, plan, slots, identities)
@@ -89,150 +84,6 @@ def _plan_budget(context: PlanContext, plan: Plan) -> None:
     # Without the MDS, the attachments are unknown, so an existing budget stays as it is.
     if observed.mds.known or observed.get(PodDisruptionBudget, budget["metadata"]["name"]) is None:
         plan_objects(plan, [budget], observed.objects)
-
-
-@dataclass(frozen=True)
-class _Rollout:
-    """How far the local chunkservers are in getting new settings.
-
-    Attributes:
-        nodes: The node of each chunkserver.
-        running: The chunkservers that are up.
-        restarted: The chunkservers that have *not yet recovered* from a restart, with its time. One may be down, or
-            be running without serving all its copysets.
-        starting: Those of `restarted` that are still waited for.
-        outdated: The running chunkservers that need a restart and can have one. Those that are down are not listed,
-            because they get new settings without waiting for a turn.
-        usable_nodes: The nodes that can start a new pod. The others get their turn when they are back.
-        tainted_nodes: The nodes on which only a taint prevents a necessary restart.
-    """
-
-    nodes: Mapping[str, str]
-    running: set[str]
-    restarted: dict[str, str]
-    starting: list[str]
-    outdated: list[str]
-    usable_nodes: set[str]
-    tainted_nodes: list[str]
-
-    def find_blocker(self) -> str:
-        """Return why earlier restarts keep the next node from its turn, or "" if they do not."""
-        if self.starting:
-            return f"{self.starting[0]} must be ready first"
-        failed = {self.nodes[name] for name in self.restarted} & self.usable_nodes
-        working = ({self.nodes[name] for name in self.running} & self.usable_nodes) - failed
-        # One failed node is passed over, since the fault may be its own, unless the next would be the last that works.
-        if len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
-            return (
-                f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the "
-                "change, repair them, or cordon those nodes to go on without them"
-            )
-        return ""
-
-    def choose_restarts(self, *, is_blocked: bool) -> set[str]:
-        """Return the chunkservers to restart now, which are normally the outdated ones of a single node."""
-        # One that runs but has not recovered from its last restart skips the queue, because the newer settings may be
-        # the fix.
-        unrecovered = {name for name in self.outdated if name in self.restarted}
-        if unrecovered or is_blocked:
-            return unrecovered
-        return {name for name in self.outdated if self.nodes[name] == self.nodes[self.outdated[0]]}
-
-
-def _observe_rollout(context: PlanContext, desired: Mapping[str, Manifest], retired: set[str]) -> _Rollout:
-    """Compare the StatefulSets with the desired ones.
-
-    A StatefulSet has an annotation from its restart until it serves again. That tells a chunkserver that the new
-    settings may have broken from one that was down before.
-    """
-    observed = context.observed
-    nodes = {name: each["metadata"]["annotations"][names.ANNOTATION_NODE] for name, each in desired.items()}
-    live = {name: found for name in desired if (found := observed.get(StatefulSet, name))}
-    restarted = {
-        name: since
-        for name, each in live.items()
-        if (since := each.metadata.annotations.get(names.ANNOTATION_RESTARTED))
-        and name not in retired
-        and not _has_recovered(context, name)
-    }
-    running = {name for name in live if _is_running(context, name)}
-    changed = [name for name in running if not has_same_template(live[name], desired[name])]
-
-    tolerations = context.settings.storage.pods.tolerations
-    schedulable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
-    usable = schedulable & {node.name for node in observed.nodes if tolerates_taints(node, tolerations)}
-    return _Rollout(
-        nodes=nodes,
-        running=running,
-        restarted=restarted,
-        starting=sorted(name for name, since in restarted.items() if context.now - parse_time(since) < START_TIMEOUT),
-        outdated=sorted(name for name in changed if nodes[name] in usable),
-        usable_nodes=usable,
-        tainted_nodes=sorted((schedulable - usable) & {nodes[name] for name in changed}),
-    )
-
-
-def _report_rollout(plan: Plan, rollout: _Rollout, blocker: str) -> None:
-    if unfinished := {*rollout.outdated, *rollout.starting}:
-        plan.updating = True
-        left = f"{len(unfinished)} local chunkserver(s) to restart with new settings"
-        plan.wait_for(f"{left}: {blocker}" if blocker else left)
-    if rollout.tainted_nodes:
-        plan.wait_for(
-            f"spec.storage.placement to tolerate the taints of {names.abbreviate(rollout.tainted_nodes)}: the local "
-            "chunkservers there cannot restart with new settings"
-        )
-
-
-def _plan_rollout(
-    context: PlanContext, plan: Plan, desired: Mapping[str, Manifest], retired: set[str], blocker: str
-) -> None:
-    """Plan the StatefulSets, and restart the running chunkservers one node at a time.
-
-    `plan_rollout` is called for each chunkserver alone. One whose settings have changed is treated as follows:
-
-        Running and in `due`   It restarts, because its `gate` is empty.
-        Running, not in `due`  It waits behind its `gate`. `serving` ensures that even if its pod looks unready.
-        Down                   It is updated at once, whatever the `gate`. That interrupts nothing, and may fix it.
-        State unknown          It waits, because it may be running.
-    """
-    observed = context.observed
-    rollout = _observe_rollout(context, desired, retired)
-    blocker = rollout.find_blocker() or blocker
-    _report_rollout(plan, rollout, blocker)
-    due = rollout.choose_restarts(is_blocked=bool(blocker))
-    restarted = rollout.restarted | dict.fromkeys(due, context.now.isoformat(timespec="seconds"))
-    for name, manifest in desired.items():
-        manifest["metadata"]["annotations"][names.ANNOTATION_RESTARTED] = restarted.get(name, "")
-        # The cluster must not wait for a local chunkserver that is down. The temporary Plan appends to the real list of
-        # actions, but whatever it is told to wait for is discarded.
-        plan_rollout(
-            Plan(actions=plan.actions),
-            "local chunkserver",
-            [manifest],
-            observed.objects,
-            gate="" if name in due else "another node comes first",
-            pods=observed.pods_of,
-            unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
-            serving=rollout.running,
-        )
-
-
-def _is_running(context: PlanContext, name: str) -> bool:
-    return any(is_up(pod) or containers_ready(pod) for pod in context.observed.pods_of(name))
-
-
-def _has_recovered(context: PlanContext, name: str) -> bool:
-    """Return whether a restarted chunkserver has been ready for a while, and serves all its copysets."""
-    observed = context.observed
-    workload = observed.get(StatefulSet, name)
-    view = observed.view_of(name)
-    if workload is None or not is_rolled_out(workload) or view is None or not view.serving:
-        return False
-    times = filter(None, map(ready_since, observed.pods_of(name)))
-    is_stable = any(context.now - since >= replica_server.CATCH_UP_DELAY for since in times)
-    # The pool may have another disk that is down. Its copysets are excused, but all others must be healthy.
-    return is_stable and observed.mds.is_otherwise_healthy(view.pool)
 
 
 def _plan_retries(context: PlanContext, plan: Plan, abandoned: Sequence[Slot]) -> None:
@@ -289,7 +140,7 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
     pool = observed.mds.pool(name)
     if identity.id in observed.mds.retired and observed.view_of(slot.name) is None:
         return "the disk is retired. Replace or empty it, or remove it from spec"
-    if not _is_running(context, slot.name):
+    if not is_running(context, slot.name):
         return next(filter(None, map(pod_failure, observed.pods_of(slot.name))), "the chunkserver is not ready")
     if pool is None:
         return f"pool {name} is being created"

@@ -4,7 +4,8 @@ etcd itself is the authority on who is a member. The operator stores what etcd d
 member's data, and how the member may start) in a ConfigMap.
 
 - `member_list` defines that stored list.
-- `member_sync` updates it from etcd's replies and the state of the pods.
+- `member_sync` updates it from etcd's replies and the state of the pods, which `context` evaluates. `bootstrap`
+  chooses the first members, and `downtime` tracks for how long each has been down.
 - `next_change` chooses at most one change for each reconcile.
 - `placement` chooses the nodes of members.
 - `data_adoption` handles a resource that is recreated over existing data.

@@ -23,8 +23,8 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from curve_kube.objects.workloads import StatefulSet
+from curve_operator.etcd.context import EtcdContext
 from curve_operator.etcd.member_list import Member, MemberList, new_name
-from curve_operator.etcd.member_sync import EtcdContext
 from curve_operator.model.actions import ChangeEtcd
 from curve_operator.model.etcd_status import CORRUPT, NOSPACE
 from curve_operator.model.observed import is_restarting

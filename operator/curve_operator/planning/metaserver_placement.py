@@ -8,7 +8,7 @@ PVC. It reports a zone and a server name to the MDS. The server name is normally
 
 With fewer nodes than zones, the zones are *simulated*. The MDS allows a server in only one zone, so the node n1 then
 appears as several servers, such as n1-zone1 and n1-zone2. When more nodes arrive, a metaserver is moved to the real
-zone of its node, which is its `target_zone` meanwhile. Variables named `own` have the real zone of each node.
+zone of its node, which is its `target_zone` meanwhile. `real_zones` has the real zone of each node.
 
 The spec gives three numbers: the `count` of metaservers, the `replicas` of each copyset, and the `zones` that those
 must span. This module only computes the layout. The metaservers that it leaves out are drained and deleted later.
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -38,12 +38,16 @@ class _Location(NamedTuple):
     zone: str
     server: str
 
+    @property
+    def is_in_real_zone(self) -> bool:
+        """Whether the server is named after its node, such as n1 and not n1-zone1."""
+        return self.server == self.node
+
 
 def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed: ObservedCluster) -> ClusterLayout:
     """Choose the nodes or PVCs of the metaservers, and return the cluster's layout with them added."""
     desired = settings.metaserver
     existing = observed.existing("metaserver")
-    known = observed.nodes_by_name
     if desired is None:
         return replace(layout, metaservers_removed=tuple(existing))
     if desired.claim_sets:
@@ -52,55 +56,77 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
         }
         removed = tuple(item for item in existing if item.name not in on_claims)
         return replace(layout, metaservers=tuple(on_claims.values()), metaservers_removed=removed)
-    # Step 1: find the `locations` at which metaservers may run.
+    return _place_on_nodes(layout, settings, desired, observed)
+
+
+def _place_on_nodes(
+    layout: ClusterLayout, settings: ClusterSettings, desired: MetaserverSettings, observed: ObservedCluster
+) -> ClusterLayout:
+    """Return the layout with metaservers in host directories. Existing ones come first, because they hold data."""
+    known = observed.nodes_by_name
     locations = _listed_locations(desired, known) if desired.nodes else _chunkserver_locations(layout)
-    allowed = set(desired.nodes) or {location.node for location in locations}
-    # The real zone of each node. A server is named after its node (n1) only in a real zone, and otherwise n1-zone1.
-    own = {location.node: location.zone for location in locations if location.server == location.node}
+    real_zones = {each.node: each.zone for each in locations if each.is_in_real_zone}
+    allowed_nodes = set(desired.nodes) or {each.node for each in locations}
     # These metaservers were drained and deleted. Their directories still hold old data, and are never used again.
     released = set(observed.status.metaservers_released)
-    # Step 2: choose which existing metaservers stay. They come before new ones, because they hold data. The choice
-    # narrows from `held` (on an allowed node) to `separate` (one per node, if possible) to `slots` (at most `count`).
-    held = [slot for slot in _existing_slots(observed) if slot.node in allowed and slot.name not in released]
-    # Only new metaservers need a node that exists and matches the selector, so `held` is not filtered.
-    selector = desired.pods.node_selector.items()
-    locations = [
-        location for location in locations if location.node in known and selector <= known[location.node].labels.items()
+    candidates = [
+        slot for slot in _existing_slots(observed) if slot.node in allowed_nodes and slot.name not in released
     ]
-    nodes = {slot.node for slot in held} | {location.node for location in locations}
-    has_enough_nodes = (
-        len(nodes) >= desired.replicas and len({own[node] for node in nodes & own.keys()}) >= desired.zones
-    )
-    # With enough nodes, only the best metaserver of each node stays. `held` is sorted best first, so in reverse order
-    # the best one is assigned last.
-    first = {slot.node: slot for slot in reversed(held)}
-    separate = [slot for slot in held if slot is first[slot.node] or not has_enough_nodes]
-    slots = _cap(desired.count, separate, own)
-    # Step 3: add the missing metaservers. Each gets the best location, and a directory there that was never used.
-    while len(slots) < desired.count and (location := _next_location(locations, slots, desired, known, own)):
-        used = released | {slot.name for slot in (*held, *slots)}
-        paths = (f"{desired.directory}/meta{index}" for index in itertools.count())
-        path = next(each for each in paths if names.metaserver_name(settings.name, location.node, each) not in used)
-        # The directory belongs to another cluster, so give up this node.
-        if (location.node, path) in observed.path_conflicts:
-            locations = [other for other in locations if other.node != location.node]
-            continue
-        name = names.metaserver_name(settings.name, location.node, path)
-        slots.append(Slot(name, location.node, _directory(path), location.zone, location.server))
-    # Step 4: report the result. `crowded` has the nodes that are still shared, which causes a warning.
-    crowded = [node for node, count in sorted(Counter(slot.node for slot in slots).items()) if count > 1]
-    notes = [f"several metaservers share node {node}: file systems may be lost with it" for node in crowded]
-    kept = {slot.name for slot in slots}
+    # Only a new metaserver needs a node that exists and matches the selector.
+    selector = desired.pods.node_selector.items()
+    usable = [each for each in locations if each.node in known and selector <= known[each.node].labels.items()]
+
+    duplicates = _find_duplicates(candidates, usable, desired, real_zones)
+    slots = _cap(desired.count, [slot for slot in candidates if slot.name not in duplicates], real_zones)
+    used_names = released | {slot.name for slot in candidates}
+    while len(slots) < desired.count and (location := _next_location(usable, slots, desired, known, real_zones)):
+        slot = _make_slot(settings.name, desired, location, used_names)
+        if (slot.node, slot.disk.path) in observed.path_conflicts:
+            # The directory belongs to another cluster, so give up this node.
+            usable = [each for each in usable if each.node != slot.node]
+        else:
+            slots.append(slot)
+            used_names.add(slot.name)
+
+    existing = observed.existing("metaserver")
+    placed_names = {slot.name for slot in slots}
+    missing_nodes = [node for node in desired.nodes if node not in known]
     return replace(
         layout,
         metaservers=tuple(sorted(slots, key=lambda slot: (slot.node, slot.disk.path))),
-        metaservers_removed=tuple(item for item in existing if item.name not in kept),
-        meta_zones=own,
-        # The metaservers that step 2 dropped because their node has a better one.
-        crowding=frozenset({slot.name for slot in held if slot not in separate} & {item.name for item in existing}),
-        missing_nodes=tuple(dict.fromkeys((*layout.missing_nodes, *(n for n in desired.nodes if n not in known)))),
-        notes=(*layout.notes, *notes),
+        metaservers_removed=tuple(item for item in existing if item.name not in placed_names),
+        meta_zones=real_zones,
+        crowding=frozenset(item.name for item in existing if item.name in duplicates),
+        missing_nodes=tuple(dict.fromkeys((*layout.missing_nodes, *missing_nodes))),
+        notes=(*layout.notes, *_warn_of_shared_nodes(slots)),
     )
+
+
+def _find_duplicates(
+    slots: Sequence[Slot], usable: Sequence[_Location], desired: MetaserverSettings, real_zones: Mapping[str, str]
+) -> set[str]:
+    """Return the names of the metaservers that share a node with an earlier one, if there are enough nodes for all."""
+    nodes = {slot.node for slot in slots} | {each.node for each in usable}
+    zones = {real_zones[node] for node in nodes if node in real_zones}
+    if len(nodes) < desired.replicas or len(zones) < desired.zones:
+        return set()
+    first_on_node: dict[str, str] = {}
+    for slot in slots:
+        first_on_node.setdefault(slot.node, slot.name)
+    return {slot.name for slot in slots} - set(first_on_node.values())
+
+
+def _make_slot(cluster: str, desired: MetaserverSettings, location: _Location, used_names: Container[str]) -> Slot:
+    """Return a new metaserver in the first directory of its node that was never used."""
+    paths = (f"{desired.directory}/meta{index}" for index in itertools.count())
+    path = next(each for each in paths if names.metaserver_name(cluster, location.node, each) not in used_names)
+    name = names.metaserver_name(cluster, location.node, path)
+    return Slot(name, location.node, _directory(path), location.zone, location.server)
+
+
+def _warn_of_shared_nodes(slots: Sequence[Slot]) -> list[str]:
+    shared = [node for node, count in sorted(Counter(slot.node for slot in slots).items()) if count > 1]
+    return [f"several metaservers share node {node}: file systems may be lost with it" for node in shared]
 
 
 def _directory(path: str) -> DiskRequest:
@@ -109,10 +135,10 @@ def _directory(path: str) -> DiskRequest:
 
 def _chunkserver_locations(layout: ClusterLayout) -> list[_Location]:
     """Return the locations on the nodes of the default block pool, in their real zones where those are known."""
-    own = layout.own_zones[DEFAULT_POOL]
+    real_zones = layout.own_zones[DEFAULT_POOL]
     found = (
-        _Location(slot.node, own[slot.node], slot.node)
-        if slot.node in own
+        _Location(slot.node, real_zones[slot.node], slot.node)
+        if slot.node in real_zones
         else _Location(slot.node, slot.zone, slot.server)
         for slot in layout.slots_in(DEFAULT_POOL)
     )
@@ -148,19 +174,19 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
     return sorted(found, key=rank)
 
 
-def _zone(slot: Slot, own: Mapping[str, str]) -> str:
+def _zone(slot: Slot, real_zones: Mapping[str, str]) -> str:
     """Return the zone that a metaserver will be in once any simulated zone is replaced by the node's real one."""
-    return (slot.target_zone or own.get(slot.node, slot.zone)) if slot.has_simulated_zone else slot.zone
+    return (slot.target_zone or real_zones.get(slot.node, slot.zone)) if slot.has_simulated_zone else slot.zone
 
 
-def _cap(count: int, slots: Sequence[Slot], own: Mapping[str, str]) -> list[Slot]:
+def _cap(count: int, slots: Sequence[Slot], real_zones: Mapping[str, str]) -> list[Slot]:
     """Choose up to `count` metaservers to keep, preferring earlier ones but covering as many zones as possible."""
     # Number the metaservers within each zone. Sorting by that takes one from every zone before a second from any.
     seen: Counter[str] = Counter()
     turns = {}
     for slot in slots:
-        turns[slot.name] = seen[_zone(slot, own)]
-        seen[_zone(slot, own)] += 1
+        turns[slot.name] = seen[_zone(slot, real_zones)]
+        seen[_zone(slot, real_zones)] += 1
     return sorted(slots, key=lambda slot: turns[slot.name])[:count]
 
 
@@ -182,25 +208,21 @@ def _next_location(
     slots: Sequence[Slot],
     desired: MetaserverSettings,
     known: Mapping[str, Node],
-    own: Mapping[str, str],
+    real_zones: Mapping[str, str],
 ) -> _Location | None:
     """Return the location for one more metaserver, in the zone and on the node that have the fewest.
 
     A server gets a second metaserver only if the pool has more replicas than zones.
     """
-    zones = Counter(_zone(slot, own) for slot in slots)
+    zones = Counter(_zone(slot, real_zones) for slot in slots)
     nodes = Counter(slot.node for slot in slots)
     servers = {slot.server for slot in slots}
-    # A location is free if its server has no metaserver. Suppose that node n1 has one, as the server n1-zone1:
-    #
-    #   Server     Free   Reason
-    #   n1-zone1   no     It is in `servers`.
-    #   n1-zone2   yes    No node has this name, so its count in `nodes` is 0.
-    #   n1         no     A server in a real zone stands for the whole node, and `nodes["n1"]` is 1.
-    free = [location for location in locations if location.server not in servers and not nodes[location.server]]
+    # A server in a real zone stands for its whole node, so any metaserver on that node occupies it.
+    free = [
+        each for each in locations if each.server not in servers and not (each.is_in_real_zone and nodes[each.node])
+    ]
     # Every server is taken and the zones are covered, but a copyset would still lack members, so servers are shared.
     if not free and len(slots) < desired.replicas and len(zones) >= desired.zones:
-        free = [
-            _Location(slot.node, slot.zone, slot.server) for slot in slots if slot.node in {p.node for p in locations}
-        ]
+        usable_nodes = {each.node for each in locations}
+        free = [_Location(slot.node, slot.zone, slot.server) for slot in slots if slot.node in usable_nodes]
     return min(free, key=lambda at: (zones[at.zone], nodes[at.node], not known[at.node].ready), default=None)

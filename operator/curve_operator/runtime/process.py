@@ -23,6 +23,7 @@ from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
 from curve_operator.controllers.snapshot_schedule import reconcile as schedules
+from curve_operator.controllers.snapshot_schedule import sweeps
 from curve_operator.kube.connection import connect
 from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
@@ -134,7 +135,7 @@ class OperatorProcess:
         }
         if self.snapshot_schedules:
             tasks["schedules"] = asyncio.create_task(schedules.serve(kube, clock))
-            tasks["sweep"] = asyncio.create_task(schedules.keep_sweeping(kube, clock))
+            tasks["sweep"] = asyncio.create_task(sweeps.keep_sweeping(kube, clock))
         if watched:
             # This task ends when access to a namespace is gained or lost, so that the restart renews the watches.
             tasks["scope"] = asyncio.create_task(

@@ -20,7 +20,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_kubectl import restore, trash
 from curve_kubectl.client import Kubectl
-from curve_operator.controllers.snapshot_schedule import reconcile
+from curve_operator.controllers.snapshot_schedule import kube_objects, reconcile, sweeps
 from curve_operator.kube.connection import connect
 from curve_storage.errors import AlreadyExists, CurveError, Unavailable
 from curve_storage.proto import mds_pb2
@@ -257,13 +257,13 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
     site.stop("operator")
     schedule = "curvesnapshotschedule/nightly"
     site.kubectl("patch", schedule, "--type=merge", '--patch={"spec": {"keep": 2}}')
-    site.kubectl("annotate", "--overwrite", "vsclass/curve-backup", f"{reconcile.ANNOTATION_MINIMUM_DAYS}=0")
+    site.kubectl("annotate", "--overwrite", "vsclass/curve-backup", f"{kube_objects.ANNOTATION_MINIMUM_DAYS}=0")
     monkeypatch.setenv("KUBECONFIG", site.kubeconfig("curve-operator"))
 
     async def has_succeeded(now: datetime) -> bool:
         async with connect() as kube:
             await reconcile.reconcile_all(kube, now)
-            await reconcile.sweep(kube, now)
+            await sweeps.sweep(kube, now)
         status = site.get(schedule)["status"]
         return status.get("lastSuccessfulTime", "never") == status.get("lastScheduleTime")
 
@@ -287,7 +287,7 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
     async def sweep(days: range) -> None:
         async with connect() as kube:
             for day in days:
-                await reconcile.sweep(kube, now + timedelta(days=day))
+                await sweeps.sweep(kube, now + timedelta(days=day))
 
     monkeypatch.setenv("KUBECONFIG", site.kubeconfig("curve-operator"))
     asyncio.run(sweep(range(30)))

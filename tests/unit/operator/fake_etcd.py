@@ -14,7 +14,7 @@ from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
 from curve_operator.controllers.cluster.etcd_ca import plan_etcd_ca
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
-from curve_operator.etcd.member_sync import DATA_LOST_MESSAGE
+from curve_operator.etcd.context import DATA_LOST_MESSAGE
 from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, ReportedMember
 from curve_operator.model.observed import MdsView, ObservedCluster, PoolView

@@ -17,15 +17,17 @@ from curve_kube.objects.custom import CurveSnapshotSchedule
 from curve_kube.objects.decoding import MalformedObject, from_json, from_manifest, require_complete
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolumeClaim
-from curve_operator.controllers.snapshot_schedule import abandoned, plan, reconcile, retention
+from curve_operator.controllers.snapshot_schedule import abandoned, kube_objects, plan, reconcile, retention, sweeps
+from curve_operator.controllers.snapshot_schedule import contents as snapshot_contents
+from curve_operator.controllers.snapshot_schedule.observed import Claim, Observed, SnapshotClass
 from curve_storage.errors import Aborted, Unavailable
 
 NEVER_EXPIRE = "operator.curve.io/never-expire"
 CONTENT = "VolumeSnapshotContent"
 SNAPSHOT = "VolumeSnapshot"
 CLASSES = {
-    "backup": {reconcile.ANNOTATION_DELETE_EXPIRED: "true"},
-    "brief": {reconcile.ANNOTATION_DELETE_EXPIRED: "true", reconcile.ANNOTATION_MINIMUM_DAYS: "0"},
+    "backup": {kube_objects.ANNOTATION_DELETE_EXPIRED: "true"},
+    "brief": {kube_objects.ANNOTATION_DELETE_EXPIRED: "true", kube_objects.ANNOTATION_MINIMUM_DAYS: "0"},
     "archive": {},
     "local": {},
 }
@@ -57,8 +59,8 @@ class Kubernetes:
 
     def take(self, name: str = "") -> str:
         self.now += timedelta(days=1)
-        claims = [plan.Claim("db", "pv", self.class_name, True)]
-        observed = plan.Observed({self.class_name: plan.SnapshotClass()}, claims, [], ["pv"])
+        claims = [Claim("db", "pv", self.class_name, True)]
+        observed = Observed({self.class_name: SnapshotClass()}, claims, [], ["pv"])
         (snapshot,) = plan.plan_schedule(from_manifest(CurveSnapshotSchedule, self.schedule), observed, self.now).create
         name = name or snapshot["metadata"]["name"]
         snapshot["metadata"].update(name=name, uid=name)
@@ -87,15 +89,15 @@ class Kubernetes:
         """Sweep twice a day, and return the snapshots whose data still exists."""
         kube: Any = self
         for _ in range(2 * days):
-            await reconcile.sweep(kube, self.now)
+            await sweeps.sweep(kube, self.now)
             self.now += timedelta(hours=12)
         return self.data
 
     async def run_schedule(self) -> None:
         kube: Any = self
         self.schedule.setdefault("status", {})["lastScheduleTime"] = retention.timestamp(self.now)
-        volumes = {"pv": reconcile.BoundVolume("pv", "block", "h")}
-        schedule = reconcile.ListedSchedule(from_manifest(CurveSnapshotSchedule, self.schedule))
+        volumes = {"pv": kube_objects.BoundVolume("pv", "block", "h")}
+        schedule = kube_objects.ListedSchedule(from_manifest(CurveSnapshotSchedule, self.schedule))
         status = await reconcile._reconcile(kube, schedule, volumes, self.now)
         assert self.broken or (status.phase == "Active" and status.last_successful_time)
         self.schedule["status"] = status.model_dump(by_alias=True) | {"observedGeneration": 1}
@@ -305,10 +307,10 @@ async def test_sweep_needs_little_memory_for_the_snapshots_of_existing_claims() 
         site.objects[CONTENT][uid] = copy.deepcopy(content)
         site.objects[CONTENT][uid]["spec"]["volumeSnapshotRef"]["uid"] = uid
     kube: Any = site
-    await reconcile.sweep(kube, site.now)
+    await sweeps.sweep(kube, site.now)
     tracemalloc.start()
     try:
-        await reconcile.sweep(kube, site.now)
+        await sweeps.sweep(kube, site.now)
         assert tracemalloc.get_traced_memory()[1] < 5000 * 100
     finally:
         tracemalloc.stop()
@@ -406,7 +408,7 @@ async def test_expiry_that_is_interrupted_at_any_step_ends_later(step: int, take
 
     def interrupted(change: Any) -> Any:
         async def call(*arguments: Any, **options: Any) -> None:
-            is_progress = abandoned.ANNOTATION_ABANDONED in str(arguments[-1])
+            is_progress = snapshot_contents.ANNOTATION_ABANDONED in str(arguments[-1])
             fails = not is_progress and next(steps) == step
             if takes_effect or not fails:
                 await change(*arguments, **options)
@@ -453,7 +455,7 @@ async def test_sweep_that_began_before_the_days_were_raised_does_not_lower_them(
 
     kube: Any = site
     kube.list = raise_first
-    await reconcile.sweep(kube, site.now)
+    await sweeps.sweep(kube, site.now)
     kube.list = list_objects
     site.delete_namespace()
     assert await site.run(90)
@@ -468,12 +470,12 @@ async def test_generation_is_observed_only_when_the_raised_days_are_recorded(req
     kube: Any = site
     working = getattr(site, request_name)
     api = AsyncMock()
-    volumes = {"pv": reconcile.BoundVolume("pv", "block", "h")}
+    volumes = {"pv": kube_objects.BoundVolume("pv", "block", "h")}
     failing = Mock(side_effect=Unavailable("the API server does not answer"))
     for request, generation in ((failing, 1), (working, 2)):
         setattr(site, request_name, request)
         schedule = from_manifest(CurveSnapshotSchedule, site.schedule)
-        status = await reconcile._reconcile(kube, reconcile.ListedSchedule(schedule), volumes, site.now)
+        status = await reconcile._reconcile(kube, kube_objects.ListedSchedule(schedule), volumes, site.now)
         await reconcile._publish(api, schedule, status, site.now)
         site.schedule.update(api.patch.await_args.args[-1])
         assert site.schedule["status"]["observedGeneration"] == generation

@@ -10,7 +10,8 @@ from aiohttp import test_utils, web
 
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
-from curve_operator.controllers.snapshot_schedule import abandoned, reconcile, retention
+from curve_operator.controllers.snapshot_schedule import contents as snapshot_contents
+from curve_operator.controllers.snapshot_schedule import kube_objects, reconcile, retention
 from tests.support.chart_objects import rendered
 from tests.support.kube_objects import decoded
 from tests.support.service_account import without_tls
@@ -81,7 +82,7 @@ async def test_expiry_overrides_retain_only_if_the_class_allows_it(
     changes = dict(await reconciled("curve-backup", 2, replies))
     assert list(changes) == [DELETE, *[LABEL] * annotated, ("PATCH", "status")]
     if annotated:
-        assert changes[LABEL] == {"metadata": {"labels": {abandoned.LABEL_EXPIRED: "ready"}}}
+        assert changes[LABEL] == {"metadata": {"labels": {snapshot_contents.LABEL_EXPIRED: "ready"}}}
 
 
 @pytest.mark.parametrize(
@@ -106,7 +107,7 @@ async def test_each_claim_gets_the_class_of_its_driver_and_a_missing_companion_i
     assert last["status"]["phase"] == ("Failing" if missing else "Active") and missing in last["status"]["message"]
 
 
-@pytest.mark.parametrize("annotations", [None, {reconcile.ANNOTATION_DELETE_EXPIRED: "true"}])
+@pytest.mark.parametrize("annotations", [None, {kube_objects.ANNOTATION_DELETE_EXPIRED: "true"}])
 async def test_young_backup_stays_whatever_the_schedule_says(classes: dict[str, Any], annotations: Any) -> None:
     own = classes["curve-backup"] | ({"metadata": {"annotations": annotations}} if annotations else {})
     items = [backup(night, "curve-backup", "2026-12-27T00:00:00Z") for night in (1, 2)]

@@ -22,7 +22,7 @@ from curve_kube.objects.custom import CurveSnapshotSchedule
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.storage import PersistentVolume
 from curve_operator.controllers import node_certificates
-from curve_operator.controllers.snapshot_schedule import reconcile, retention
+from curve_operator.controllers.snapshot_schedule import reconcile, retention, sweeps
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
 from curve_operator.kube.work_queue import ReconcileResult, WorkQueue
 from curve_storage.clock import SystemClock
@@ -152,7 +152,7 @@ async def test_huge_objects_of_a_tenant_take_little_memory(flooded: str) -> None
         tracemalloc.start()
         try:
             await reconcile.reconcile_all(KubeClient(api), now)
-            await reconcile.sweep(KubeClient(api), now)
+            await sweeps.sweep(KubeClient(api), now)
             assert tracemalloc.get_traced_memory()[1] < 40 * MiB
         finally:
             tracemalloc.stop()

@@ -16,8 +16,9 @@ from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import LabelSelector
-from curve_operator.controllers.snapshot_schedule import plan, reconcile, retention
-from curve_operator.controllers.snapshot_schedule.plan import Claim, Observed, SchedulePlan, SnapshotClass
+from curve_operator.controllers.snapshot_schedule import kube_objects, plan, reconcile, retention
+from curve_operator.controllers.snapshot_schedule.observed import Claim, Observed, SnapshotClass
+from curve_operator.controllers.snapshot_schedule.plan import SchedulePlan
 from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot, parse_snapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 from curve_storage.errors import InvalidArgument
@@ -152,7 +153,7 @@ async def test_schedule_is_planned_outside_the_event_loop(monkeypatch: pytest.Mo
         "metadata": {"name": "nightly", "namespace": "shop", "creationTimestamp": night(1)},
         "spec": {"schedule": "0 3 * * *", "keep": 1, "volumeSnapshotClassName": "backup"},
     }
-    schedule = reconcile.ListedSchedule(from_manifest(CurveSnapshotSchedule, resource))
+    schedule = kube_objects.ListedSchedule(from_manifest(CurveSnapshotSchedule, resource))
     with count_per_step(monkeypatch, plan, "plan_schedule") as planned_on_the_loop:
         status = await reconcile._reconcile(KubeClient(server), schedule, {}, datetime.fromisoformat(night(2)))
     assert status.next_schedule_time and not any(planned_on_the_loop)

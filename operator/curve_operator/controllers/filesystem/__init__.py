@@ -7,5 +7,6 @@ A file system keeps its data in an S3 bucket, for which the operator creates not
 block volume of the cluster (`objectserver`, `store_volume`, `store_volume_client`).
 
 The controller never creates an empty file system or store in place of one that was lost, because that would hide the
-loss. `adoption` covers file systems that a metadata restore has found, and `deletion` plans the teardown.
+loss (`rejection`). `adoption` covers file systems that a metadata restore has found. `deletion` finds what blocks a
+deletion, and `teardown` plans its steps.
 """

@@ -1,5 +1,8 @@
 """Create and delete the VolumeSnapshots of CurveSnapshotSchedules.
 
-`timetable` evaluates cron expressions, `retention` decides what has expired, and `plan` decides what to do.
-`abandoned` decides about the snapshots whose schedule or namespace is gone. Only `reconcile` performs I/O.
+`reconcile` carries out the schedules. `plan` decides what to do about what is `observed`, with the help of `timetable`
+for cron expressions, `runs` for new snapshots and `retention` for old ones.
+
+`sweeps` expires the snapshots whose schedule or namespace is gone. `abandoned` decides about them, from the state that
+is kept on their `contents`. Only `reconcile`, `sweeps` and `kube_objects` perform I/O.
 """

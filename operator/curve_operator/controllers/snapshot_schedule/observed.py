@@ -1,0 +1,51 @@
+"""The PVCs, VolumeSnapshots and VolumeSnapshotClasses that one snapshot schedule concerns."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from curve_operator import names
+from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot
+
+LABEL_SCHEDULE = f"{names.GROUP}/snapshot-schedule"
+
+
+@dataclass(frozen=True)
+class SnapshotClass:
+    """What a schedule needs to know about a VolumeSnapshotClass.
+
+    Attributes:
+        minimum_days: The age before which a ready VolumeSnapshot never expires.
+        local: Whether its snapshots are stored with their volume.
+        delete_expired: Whether expiry deletes the data despite the policy Retain.
+    """
+
+    minimum_days: int = 0
+    local: bool = False
+    delete_expired: bool = False
+
+
+@dataclass(frozen=True, order=True)
+class Claim:
+    """A PVC that a schedule selects, its PersistentVolume, and the class of its VolumeSnapshots.
+
+    `block` means that it is one of Curve's block volumes, whose snapshots are taken in sets, each at one instant. If
+    the PVCs do not all fit into one set, those with the same `application` are kept together.
+    """
+
+    name: str
+    volume: str
+    class_name: str
+    block: bool
+    application: str = ""
+
+
+@dataclass(frozen=True)
+class Observed:
+    """The objects that a schedule concerns. `bound` names all PersistentVolumes that have a PVC, selected or not."""
+
+    classes: Mapping[str, SnapshotClass]
+    claims: Sequence[Claim]
+    snapshots: Sequence[ScheduledSnapshot]
+    bound: Collection[str]
