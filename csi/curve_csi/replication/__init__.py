@@ -8,7 +8,13 @@ resources' status, so other PVCs do not depend on the snapshotclone service.
 Kubernetes can bind a PVC to another volume, or delete it, without asking the driver. Two admission policies prevent
 that, in charts/curve/templates/csi/replication-policies.yaml. They read the same status.
 
-`claims` and `requests` decide without I/O. `reconcile` observes and acts, `drills` makes and removes the clones of
-drills, and `controller` runs them in the elected process. There is no finalizer: the controller deletes a replication
-when it finds that its resource is gone.
+These modules decide without I/O:
+
+- `assessment` computes the state of each PVC, from `claims` and `claim_case`, with `bound_claims` and `unbound_claims`.
+- `provisioning` reads those states for `guard`, and `description` passes the PVCs on to the other site.
+- `requests` decides the steps of a promotion, demotion or drill.
+
+`reconcile` runs one round, using `observe`, `backup_search` and `request_runner`. `drills` makes and removes the clones
+of drills, and `controller` runs them in the elected process. There is no finalizer: the controller deletes a
+replication when it finds that its resource is gone.
 """

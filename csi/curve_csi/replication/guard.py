@@ -20,7 +20,7 @@ from curve_csi.block.backend import MDS_TIMEOUT, NAME_LABEL, BlockBackend
 from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.proto import csi_pb2 as csi
-from curve_csi.replication import claims, resources
+from curve_csi.replication import claims, provisioning, resources
 from curve_csi.replication.drills import DRILL_LABEL
 from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots.handles import BACKUP_BY_UUID
@@ -70,11 +70,11 @@ class Guard:
         # A request without a PVC, or one for which `choose_source` finds no entry, gets an ordinary volume.
         if claim := await self._read_claim(request):
             try:
-                source = claims.choose_source(await self._list_replications(), claim)
+                source = provisioning.choose_source(await self._list_replications(), claim)
             except FailedPrecondition as error:
                 # The mark keeps the PVC from ever getting an empty volume, even if the CurveReplication is deleted. It
                 # is not set while this site may turn out to be the primary, where a new PVC should get one.
-                if not isinstance(error, claims.RoleUndecided):
+                if not isinstance(error, provisioning.RoleUndecided):
                     await resources.mark_waiting(self._kube, claim)
                 raise
             if source:
@@ -166,7 +166,7 @@ class BlockGuard(Guard):
 
     async def _find_standby(self, csi_id: str) -> str:
         """Return the name of the CurveReplication for which a volume is a standby's copy, or ""."""
-        return claims.find_standby_of(await self._list_replications(), csi_id)
+        return provisioning.find_standby_of(await self._list_replications(), csi_id)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> Any:
         # At a standby, report success without deleting anything. The PersistentVolume then goes away, and the volume
@@ -188,7 +188,7 @@ class BlockGuard(Guard):
     async def ControllerPublishVolume(self, request: csi.ControllerPublishVolumeRequest, context: Any) -> Any:
         # If the other site has deleted or replaced a PVC, its old volume is kept here but is no longer replicated. The
         # MDS would attach it, and the pods that wait for this site's PVC would start on outdated data.
-        outdated = claims.list_outdated_volumes(await self._list_replications())
+        outdated = provisioning.list_outdated_volumes(await self._list_replications())
         if outdated and (await self._backend.get(request.volume_id)).path in outdated:
             raise FailedPrecondition(
                 "cannot attach the volume: the other site has replaced or deleted its PVC",

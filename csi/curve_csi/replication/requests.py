@@ -1,25 +1,17 @@
 """Decide the next step of a promotion, a demotion or a drill. This performs no I/O.
 
-A replication copies PVCs from a primary site to a standby, as a series of points: snapshots of all block volumes at one
-instant. A planned move demotes the primary, which sends a final point, and then promotes the standby. A forced
-promotion does not wait for that, and leaves the old primary superseded. A drill tests a failover on clones.
+A replication copies PVCs from a primary site to a standby. Block PVCs travel as *points*, which are snapshots of all of
+them at one instant, and shared PVCs as backups. A planned move demotes the primary, which sends a *final* point and
+final backups, and then promotes the standby. A *forced* promotion does not wait for that, and leaves the old primary
+*superseded*. A *drill* tests a failover on clones.
 
 A request goes from New through Preparing (its preconditions are checked) and Applied (the snapshotclone service is
-changing the role) to Done or Failed. `site` is that service's record of the replication.
+changing the role) to Done or Failed. `site` is that service's record: `desired_role` is what it has last been asked
+for, `role` follows when the change is complete, and `peer_role` is the other site's. Its `phase` is Seeding during a
+full copy, Replicating afterwards, and Failing while it retries after an error.
 
-`site.desired_role` is the role that the service has last been asked for, and `site.role` follows when the change is
-complete. `site.peer_role` is the other site's role as last read from the bucket through which the sites communicate.
-
-`site.phase` is Seeding during a full copy, and Replicating afterwards. It is Failing while the service retries after an
-error, and Superseded if both sites are primary and the other one was promoted last.
-
-Shared PVCs are not part of the points. A demotion backs each of them up, records those *final* backups in
-`request.backups`, and only then changes the role. A PVC is Bound if it has the replicated data, in Conflict if it has
-other data or cannot use its own, Unsupported if it cannot be replicated, and Releasing while its deletion is unfinished
-(see `claims`).
-
-The step "act" makes the caller carry out the request, and "finish" marks it as done. A "wait" for a precondition turns
-into "fail" after WAIT_SECONDS.
+A PVC is Bound if it has the replicated data, in Conflict if it has other data, Unsupported if it cannot be replicated,
+and Releasing while its deletion is unfinished.
 """
 
 from __future__ import annotations
@@ -38,6 +30,7 @@ EXPIRED = "an outage has held up the request for too long. Repeat the command if
 ROLES = {"Promote": pb.ROLE_PRIMARY, "Demote": pb.ROLE_STANDBY}
 
 Step = Literal["wait", "act", "finish", "fail"]
+"""What the caller does with the request. A "wait" for a precondition turns into "fail" after WAIT_SECONDS."""
 
 
 def describe_problems(claims: Sequence[ClaimStatus], *states: str) -> str:
@@ -51,18 +44,18 @@ def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     # A drill changes no role. A demotion that has started its backups has begun, and they may take long.
     if request.action not in ROLES or request.backups:
         return False
-    # The service may have accepted the change although its reply was lost. The request is then still Preparing, but it
-    # has begun and must not expire. The desired role shows this. A forced request must also have used up its token,
-    # because an unforced one may have asked for the same role:
-    #
-    #   Request            Its token                          The tokens differ
-    #   unforced           ""                                 always, because the site's is never empty
-    #   forced, not sent   a copy of the site's               no
-    #   forced, accepted   the site's previous one            yes
-    is_accepted = site.desired_role == ROLES[request.action] and request.force_token != site.force_token
+    # The service may have accepted the change although its reply was lost. The request has then begun.
+    if request.state == "Preparing" and _is_accepted(request, site):
+        return False
     # `started` is 0 if the time of the request is not known.
-    is_overdue = 0 < request.started < now - EXPIRY_SECONDS
-    return is_overdue and not (request.state == "Preparing" and is_accepted)
+    return 0 < request.started < now - EXPIRY_SECONDS
+
+
+def _is_accepted(request: Request, site: pb.Replication) -> bool:
+    """Return whether the service has accepted the change of role that a request asks for."""
+    # A forced request quotes the service's token, which the service replaces when it accepts the request.
+    has_unused_token = request.force and request.force_token == site.force_token
+    return site.desired_role == ROLES[request.action] and not has_unused_token
 
 
 def decide(
@@ -86,17 +79,12 @@ def decide(
         )
     # A drill never has this state. It is done as soon as it has been carried out.
     if request.state == "Applied":
-        if site.desired_role != ROLES[request.action]:
-            return "fail", "somebody else has changed the role in the meantime"
-        is_done = site.role == site.desired_role and site.phase not in (pb.PHASE_PROMOTING, pb.PHASE_DEMOTING)
-        # The phase Failing hides whether the final point has arrived, so a demotion waits for it to end. A promotion
-        # does not, because a new primary serves even while the bucket is down.
-        is_done = is_done and not (request.action == "Demote" and site.phase == pb.PHASE_FAILING)
-        return ("finish", "") if is_done else ("wait", site.message)
+        return _check_completion(request, site)
     if has_expired(request, site, now):
         return "fail", EXPIRED
     if request.action == "Demote":
-        step, reason = _check_demotion(request, site, claims, pods)
+        check = _check_forced_demotion if request.force else _check_planned_demotion
+        step, reason = check(site, claims, pods)
     elif request.action == "Promote":
         step, reason = _check_promotion(request, site, claims)
     elif site.role != pb.ROLE_STANDBY or not (site.HasField("last_point") and site.volumes):
@@ -108,6 +96,19 @@ def decide(
     if step == "wait" and now - request.started > WAIT_SECONDS:
         return "fail", reason
     return step, reason
+
+
+def _check_completion(request: Request, site: pb.Replication) -> tuple[Step, str]:
+    """Check whether the service has finished the change of role."""
+    if site.desired_role != ROLES[request.action]:
+        return "fail", "somebody else has changed the role in the meantime"
+    if site.role != site.desired_role or site.phase in (pb.PHASE_PROMOTING, pb.PHASE_DEMOTING):
+        return "wait", site.message
+    # The phase Failing hides whether the final point has arrived, so a demotion waits for it to end. A promotion does
+    # not, because a new primary serves even while the bucket is down.
+    if request.action == "Demote" and site.phase == pb.PHASE_FAILING:
+        return "wait", site.message
+    return "finish", ""
 
 
 def _check_promotion(request: Request, site: pb.Replication, claims: Sequence[ClaimStatus]) -> tuple[Step, str]:
@@ -156,44 +157,41 @@ def _check_handover(site: pb.Replication, claims: Sequence[ClaimStatus]) -> str:
     return ""
 
 
-def _check_demotion(
-    request: Request, site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str]
+def _check_planned_demotion(
+    site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str]
 ) -> tuple[Step, str]:
-    """Check the preconditions of a demotion.
-
-    A forced demotion gives up this site's newer writes, so its checks guard against a command to the wrong site. They
-    apply to a *working* primary, which is neither superseded, failing nor changing its role:
-
-    - The other site must be a primary too.
-    - The pods of block PVCs must have stopped. At any other site, the demotion fences them instead.
-
-    A planned demotion must lose no write:
-
-    - This site must not be superseded.
-    - At a primary, every bound PVC must be replicated, and the other site must be able to take over.
-    - At a primary, the pods of block PVCs must have stopped, so that the final point has all their writes.
-
-    In both cases the pods of shared PVCs must have stopped, because nothing can fence them.
-    """
-    # Only a PVC that is bound to a PersistentVolume has data that the other site could miss.
-    bound = [each for each in claims if each.bound_to]
-    is_working = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)
-    if request.force:
-        if is_working and site.peer_role != pb.ROLE_PRIMARY:
-            return "wait", "the other site is not primary. Check the kubeconfig context, or omit --force"
-    # The remaining branches are for a planned demotion.
-    elif site.phase == pb.PHASE_SUPERSEDED:
+    """Check that a demotion loses no write."""
+    if site.phase == pb.PHASE_SUPERSEDED:
         return "fail", "the other site has been promoted since. Use --force, which keeps the newer writes in snapshots"
-    elif site.role == pb.ROLE_PRIMARY and (problems := describe_problems(bound, "Unsupported", "Conflict")):
+    if site.role != pb.ROLE_PRIMARY:
+        # The demotion is repeated, to back up what has been written to shared PVCs since.
+        return _check_pods_stopped([each for each in claims if each.shared], pods)
+    # Only a PVC that is bound to a PersistentVolume has data that the other site could miss.
+    if problems := describe_problems([each for each in claims if each.bound_to], "Unsupported", "Conflict"):
         return "fail", problems
-    # The handover is checked only before a demotion has begun, and not when the request is repeated.
-    elif site.role == site.desired_role == pb.ROLE_PRIMARY and (reason := _check_handover(site, claims)):
+    has_begun = site.desired_role != pb.ROLE_PRIMARY
+    if not has_begun and (reason := _check_handover(site, claims)):
         return "wait", reason
-    must_stop_all = is_working if request.force else site.role == pb.ROLE_PRIMARY
+    return _check_pods_stopped(claims, pods)
+
+
+def _check_forced_demotion(
+    site: pb.Replication, claims: Sequence[ClaimStatus], pods: Mapping[str, str]
+) -> tuple[Step, str]:
+    """Check a demotion that gives up this site's newer writes."""
+    is_healthy_primary = site.role == pb.ROLE_PRIMARY and site.phase in (pb.PHASE_SEEDING, pb.PHASE_REPLICATING)
+    if not is_healthy_primary:
+        # The demotion fences the pods of block PVCs, but nothing can fence those of shared PVCs.
+        return _check_pods_stopped([each for each in claims if each.shared], pods)
+    # The command may have been given to the wrong site, so more is required.
+    if site.peer_role != pb.ROLE_PRIMARY:
+        return "wait", "the other site is not primary. Check the kubeconfig context, or omit --force"
+    return _check_pods_stopped(claims, pods)
+
+
+def _check_pods_stopped(claims: Sequence[ClaimStatus], pods: Mapping[str, str]) -> tuple[Step, str]:
     for each in claims:
-        if each.name in pods and (each.shared or must_stop_all):
-            return (
-                "wait",
-                f"the pod {pods[each.name]} uses the PVC {each.name}. Stop the application, and delete its pods",
-            )
+        if each.name in pods:
+            reason = f"the pod {pods[each.name]} uses the PVC {each.name}. Stop the application, and delete its pods"
+            return "wait", reason
     return "act", ""

@@ -1,11 +1,10 @@
-"""The calls to the snapshotclone service for snapshots of the type `backup`.
+"""The calls to the snapshotclone service for VolumeSnapshots of the type `backup`.
 
-A backup is a copy of a snapshot in an object store. The snapshotclone service takes the snapshot, uploads it, and
-describes the result in an index object. `sn`, the number of that snapshot, is 0 until it has been taken.
+The service takes a snapshot of the volume, and uploads it to the backup target. A backup that a CSI driver has created
+has CREATOR_LABEL, and its CSI ID contains its name. The CSI ID of any other backup contains its UUID.
 
-A backup is *own* if a CSI driver created it. Its CSI ID then contains its name, and that of any other backup contains
-its UUID. A backup whose index is *unreadable* is listed without a name or labels. It could be the one that a call asks
-for, so such a call fails instead of concluding that the backup does not exist.
+A backup whose description in the target is *unreadable* is listed without a name or labels. It could be the one that a
+call asks for, so such a call fails instead of concluding that the backup does not exist.
 
 The *sidecar* is the external-snapshotter, which repeats CreateSnapshot until the backup is ready.
 """
@@ -28,7 +27,7 @@ _LOCATE_TIMEOUT = 25.0
 
 
 def describe_unreadable(backups: Iterable[pb.Backup]) -> list[str]:
-    """Return a message for each backup whose index cannot be read, so that its name and its PVC are unknown."""
+    """Return a message for each backup whose description cannot be read, so that its name and its PVC are unknown."""
     unreadable = (each for each in backups if each.state == pb.STATE_FAILED and not each.name)
     return [f"the backup {each.id} is unreadable: {to_exception(each.error)}" for each in unreadable]
 
@@ -61,9 +60,9 @@ class Backups(ABC):
         return False
 
     def to_csi(self, backup: pb.Backup) -> csi.Snapshot:
-        own = CREATOR_LABEL in backup.labels
+        is_from_csi = CREATOR_LABEL in backup.labels
         result = csi.Snapshot(
-            snapshot_id=handles.BACKUP_BY_NAME + backup.name if own else handles.BACKUP_BY_UUID + backup.id,
+            snapshot_id=handles.BACKUP_BY_NAME + backup.name if is_from_csi else handles.BACKUP_BY_UUID + backup.id,
             source_volume_id=self.source_of(backup),
             size_bytes=claims.size_of(backup),
             ready_to_use=backup.state == pb.STATE_DONE,
@@ -82,7 +81,7 @@ class Backups(ABC):
             found = await self.find()
         except NoBackupStore:
             return []
-        return [self.to_csi(each) for each in found if CREATOR_LABEL in each.labels and self._is_own_kind(each)]
+        return [self.to_csi(each) for each in found if CREATOR_LABEL in each.labels and self._is_right_kind(each)]
 
     async def create(self, name: str, source: str, parameters: Mapping[str, str]) -> pb.Backup:
         """Start a backup of the volume with the CSI ID `source`, or return the one that an earlier call has started.
@@ -98,19 +97,15 @@ class Backups(ABC):
             raise FailedPrecondition(
                 f"cannot back up the volume: {error.what}", where=error.where, todo=error.todo
             ) from error
-        # An earlier call may have made the unreadable backup, and a new one would hold later data.
-        if (backup := _newest_own(found)) is None and (damaged := describe_unreadable(found)):
-            raise FailedPrecondition(
-                f"cannot back up the volume: {damaged[0]}",
-                where=name,
-                todo="Repair that backup, or delete it with `curve backup delete`",
-            )
+        if (backup := _newest_from_csi(found)) is None:
+            # An earlier call may have made an unreadable backup, and a new one would hold later data.
+            _check_all_readable(found, failure="cannot back up the volume:", where=name)
         if backup is not None and self.source_of(backup) != source:
             raise AlreadyExists(
                 f"a backup of {backup.volume_path} has this name", where=name, todo="Choose another name"
             )
-        # Once its snapshot was taken, a backup is not started again, because it would then hold later data.
-        if backup is None or not backup.sn:
+        # A backup is not started again once it has its snapshot, whose number is `sn`. It would then hold later data.
+        if backup is None or backup.sn == 0:
             request = await self.request_for(source)
             request.name = name
             request.labels.update({CREATOR_LABEL: self._driver, **await claims.labels_for_backup(parameters)})
@@ -132,29 +127,30 @@ class Backups(ABC):
         if csi_id.startswith(handles.BACKUP_BY_UUID):
             backup: pb.Backup | None = await self._client.rpc.Get(pb.BackupRef(backup=key))
         else:
-            backup = _newest_own(await self.find(key)) if key else None
-        if backup is None:
-            # Before reporting NotFound, look for unreadable backups. If the name has a tag (see `find`), only those
-            # with that tag can be meant, and otherwise any can. The name is searched again in the same listing, because
-            # an index that was unreadable a moment ago may be readable now.
-            found = await self.find(key if name_tag(key) else "")
-            backup = _newest_own([each for each in found if key and each.name == key])
-            if backup is None and (damaged := describe_unreadable(found)):
-                raise FailedPrecondition(
-                    f"cannot find the backup, and {damaged[0]}",
-                    where=csi_id,
-                    todo="Repair that backup, or delete it with `curve backup delete`",
-                )
+            backup = await self._find_by_name(key, csi_id)
         if backup is None or backup.state == pb.STATE_DELETING:
             raise handles.not_found("backup", csi_id)
         # An unreadable backup has no name, and its kind is unknown.
-        if backup.name and not self._is_own_kind(backup):
+        if backup.name and not self._is_right_kind(backup):
             raise InvalidArgument(
                 f"cannot use the backup with {self._driver}: it holds a {'block' if self.shared else 'shared'} volume",
                 where=csi_id,
                 todo="Use Curve's other driver in the VolumeSnapshotContent and the StorageClass",
             )
         return backup
+
+    async def _find_by_name(self, name: str, csi_id: str) -> pb.Backup | None:
+        """Return the backup that a driver has created under this name, or None if it certainly does not exist."""
+        if name and (backup := _newest_from_csi(await self.find(name))):
+            return backup
+        # List again, now with all unreadable backups that could be meant. `find` recognizes those only if the name has
+        # a tag, so any other name needs the whole list.
+        candidates = await self.find(name if name_tag(name) else "")
+        # The backup may have been unreadable a moment ago, and be readable now.
+        if name and (backup := _newest_from_csi([each for each in candidates if each.name == name])):
+            return backup
+        _check_all_readable(candidates, failure="cannot find the backup, and", where=csi_id)
+        return None
 
     async def find(self, name: str = "") -> list[pb.Backup]:
         """Return all backups, or only those called `name`, oldest first.
@@ -174,10 +170,21 @@ class Backups(ABC):
             )
         await self._client.rpc.Delete(pb.BackupRef(backup=backup.id))
 
-    def _is_own_kind(self, backup: pb.Backup) -> bool:
+    def _is_right_kind(self, backup: pb.Backup) -> bool:
+        """Return whether a backup holds the kind of volume that this driver provides, block or shared."""
         return bool(backup.filesystem) == self.shared
 
 
-def _newest_own(backups: list[pb.Backup]) -> pb.Backup | None:
+def _newest_from_csi(backups: list[pb.Backup]) -> pb.Backup | None:
     """Return the last of the backups that a driver has created."""
     return next((each for each in reversed(backups) if CREATOR_LABEL in each.labels), None)
+
+
+def _check_all_readable(backups: Iterable[pb.Backup], *, failure: str, where: str) -> None:
+    """Raise FailedPrecondition, with a message that begins with `failure`, if one of the backups is unreadable."""
+    if unreadable := describe_unreadable(backups):
+        raise FailedPrecondition(
+            f"{failure} {unreadable[0]}",
+            where=where,
+            todo="Repair that backup, or delete it with `curve backup delete`",
+        )

@@ -11,6 +11,7 @@ The old PersistentVolume is the *source*. A migration has four stages:
 4. The destination is reserved for the PVC's name, and only then is the PVC deleted and created again. If a controller
    creates the PVC first, Kubernetes binds that one to the destination too.
 
-`state` has the request, the record and the observed objects. `plan` chooses the next step, using `checks` and
-`manifests`, without I/O. `migrator` observes and acts for `command`, and `copier` is the program of the pod.
+`state` has the request, the record and the observed objects. `plan` chooses the next of the `steps` without I/O,
+through `stage_start`, `stage_copy`, `stage_switch` and `clean_up`, which use `checks` and `manifests`. `migrator`
+observes and acts for `command`, and `copier` is the program of the pod.
 """

@@ -28,8 +28,9 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
-from curve_kubectl.migrate.plan import Step, choose_step, explain_cancelling
+from curve_kubectl.migrate.plan import choose_step
 from curve_kubectl.migrate.state import Observed, Request, class_of, find_migration, phase_of
+from curve_kubectl.migrate.steps import Step, explain_cancelling
 from curve_operator import own_pods
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.terminal import say

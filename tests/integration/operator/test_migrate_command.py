@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from curve_kubectl.migrate.migrator import Migrator
-from curve_kubectl.migrate.plan import Step
 from curve_kubectl.migrate.state import Request
+from curve_kubectl.migrate.steps import Step
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.errors import AlreadyExists
 from testkit.installation.kubectl_plugin import Plugin

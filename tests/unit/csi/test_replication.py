@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from curve_csi.replication import claims, controller, requests, resources
-from curve_csi.replication.claims import Observed, Replica, check_volume_mode
+from curve_csi.replication import claims, controller, provisioning, requests, resources
+from curve_csi.replication.assessment import assess_claims
+from curve_csi.replication.claims import Observed, VolumeCopy, check_volume_mode
+from curve_csi.replication.description import decode_shared, encode_shared
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
@@ -30,7 +32,7 @@ CLASSES = {
     "local": StorageClass(provisioner="block", parameters={"pool": "nvme"}),
     "encrypted": StorageClass(provisioner="block", parameters={"encrypted": "true"}),
 }
-REPLICA = Replica("1.here.default.1", '{"spec":{"volumeMode":"Filesystem"}}')
+REPLICA = VolumeCopy("1.here.default.1", '{"spec":{"volumeMode":"Filesystem"}}')
 BLOCK = ClaimStatus(name="data", volume=REPLICA.csi_id)
 THEIRS = ClaimStatus(name="data", shared=SharedSource(cluster="there", path="shared/a"))
 OURS = ClaimStatus(name="data", shared=SharedSource(cluster="here", path="shared/b"))
@@ -65,7 +67,7 @@ def with_metadata(item: Any, **fields: Any) -> Any:
 
 def assess(
     role: str,
-    data: Replica | ClaimStatus | None,
+    data: VolumeCopy | ClaimStatus | None,
     claim: Any = None,
     handle: str = "",
     last: ClaimStatus | None = None,
@@ -78,14 +80,14 @@ def assess(
         "here",
         {"block": "block", "fs": "fs"},
         claims={"data": claim} if claim else {},
-        sources={"data": CsiSource("fs" if "/" in handle else "block", handle)} if handle else {},
-        replicas={"data": data} if isinstance(data, Replica) else {},
+        csi_volumes={"data": CsiSource("fs" if "/" in handle else "block", handle)} if handle else {},
+        copies={"data": data} if isinstance(data, VolumeCopy) else {},
         shared={"data": data} if isinstance(data, ClaimStatus) else {},
         classes=CLASSES,
         local_pools={"nvme"},
     )
     before = SiteStatus(role="" if is_new else role, claims=[last] if last else [])
-    return next(iter(claims.assess_claims(resource().settings, observed, before, is_primary=role == "Primary")), None)
+    return next(iter(assess_claims(resource().settings, observed, before, is_primary=role == "Primary")), None)
 
 
 @pytest.mark.parametrize(
@@ -101,27 +103,27 @@ def assess(
 )
 def test_claim_whose_data_is_not_usable_gets_no_volume_unless_a_person_exempts_it(status: dict[str, Any]) -> None:
     with pytest.raises(FailedPrecondition):
-        claims.choose_source([resource(**status)], pvc())
-    assert claims.choose_source([resource(**status)], pvc(mark="false")) is None
-    assert claims.choose_source([resource(**status)], pvc(namespace="other")) is None
+        provisioning.choose_source([resource(**status)], pvc())
+    assert provisioning.choose_source([resource(**status)], pvc(mark="false")) is None
+    assert provisioning.choose_source([resource(**status)], pvc(namespace="other")) is None
 
 
 @pytest.mark.parametrize("found", [[], [resource(role="Primary")]])
 def test_claim_that_has_waited_never_gets_an_empty_volume_but_its_copy_does(found: list[Any]) -> None:
     with pytest.raises(FailedPrecondition, match="has waited"):
-        claims.choose_source(found, pvc(mark="uid"))
-    assert claims.choose_source(found, pvc(mark="uid-of-the-original")) is None
+        provisioning.choose_source(found, pvc(mark="uid"))
+    assert provisioning.choose_source(found, pvc(mark="uid-of-the-original")) is None
 
 
 def test_reserved_data_goes_to_the_claim_of_a_promoted_site_or_of_a_drill() -> None:
-    assert claims.choose_source([resource(role="Primary", claims=[BLOCK])], pvc(mark="uid")) == (BLOCK, False)
+    assert provisioning.choose_source([resource(role="Primary", claims=[BLOCK])], pvc(mark="uid")) == (BLOCK, False)
     clone = changed(BLOCK, volume=OTHER_VOLUME)
     standby = resource(
         role="Standby", claims=[BLOCK], drills=[Drill(namespace="test", uid="", time="", claims=[clone])]
     )
-    assert claims.choose_source([standby], pvc(namespace="test")) == (clone, True)
-    assert [claims.find_standby_of([standby], each.volume) for each in (BLOCK, clone)] == ["shop", ""]
-    assert not claims.find_standby_of([resource(role="Primary", claims=[BLOCK])], BLOCK.volume)
+    assert provisioning.choose_source([standby], pvc(namespace="test")) == (clone, True)
+    assert [provisioning.find_standby_of([standby], each.volume) for each in (BLOCK, clone)] == ["shop", ""]
+    assert not provisioning.find_standby_of([resource(role="Primary", claims=[BLOCK])], BLOCK.volume)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +172,7 @@ def test_claim_with_other_data_is_a_conflict_even_after_a_promotion_that_ignored
 
 
 def test_data_leaves_the_replication_only_if_its_claim_is_deleted_at_the_primary() -> None:
-    def with_volume(phase: str) -> Replica:
+    def with_volume(phase: str) -> VolumeCopy:
         return replace(REPLICA, persistent_volume=from_manifest(PersistentVolume, {"status": {"phase": phase}}))
 
     assert assess("Primary", with_volume("Released")) is None
@@ -183,16 +185,16 @@ def test_data_leaves_the_replication_only_if_its_claim_is_deleted_at_the_primary
 
 def test_restored_claim_becomes_the_source_and_remembers_its_backup() -> None:
     entry = assess("Primary", THEIRS, handle=OUR_DIRECTORY, last=changed(THEIRS, backup="old"))
-    (sent,) = claims.decode_shared(claims.encode_shared([entry], {"data": "new"}, "here"), SiteStatus()).values()
+    (sent,) = decode_shared(encode_shared([entry], {"data": "new"}, "here"), SiteStatus()).values()
     assert sent.shared == SharedSource(cluster="here", path="shared/b", origin="old", final="new")
     # After an abandoned move, the files change again.
     assert assess("Primary", sent, handle=OUR_DIRECTORY, last=entry).shared == entry.shared
 
 
 def test_missing_or_invalid_description_does_not_mean_that_there_are_no_shared_claims() -> None:
-    assert claims.decode_shared("", SiteStatus(claims=[THEIRS])) == {"data": THEIRS}
+    assert decode_shared("", SiteStatus(claims=[THEIRS])) == {"data": THEIRS}
     with pytest.raises(Corruption):
-        claims.decode_shared('[{"name": "../secrets"}]', SiteStatus())
+        decode_shared('[{"name": "../secrets"}]', SiteStatus())
 
 
 def test_other_site_controls_only_the_portable_fields_of_a_created_claim() -> None:
@@ -321,7 +323,7 @@ def test_exemption_that_was_copied_to_the_standby_does_not_discard_the_replica()
     entry = assess("Standby", REPLICA, pvc(mark="false"))
     assert entry.state == "Conflict"
     with pytest.raises(FailedPrecondition):
-        claims.choose_source([resource(role="Standby", claims=[entry])], pvc(mark="false"))
+        provisioning.choose_source([resource(role="Standby", claims=[entry])], pvc(mark="false"))
     assert assess("Primary", REPLICA, pvc(mark="false"), last=BLOCK).state == "Reserved"
 
 
@@ -339,24 +341,24 @@ def test_only_a_claim_that_needs_no_replicated_data_may_bind_to_any_volume(
     role: str, entries: list[ClaimStatus], claim: Any, expected: list[str]
 ) -> None:
     observed = Observed("here", {}, claims={"data": claim})
-    assert claims.list_ordinary_claims(SiteStatus(role=role, claims=entries), observed) == expected
+    assert provisioning.list_ordinary_claims(SiteStatus(role=role, claims=entries), observed) == expected
 
 
 @pytest.mark.parametrize(("entry", "final"), [(changed(OURS, state="Bound"), ""), (OURS, ""), (THEIRS, "old")])
 def test_old_backup_is_final_only_if_this_site_has_not_served_the_claim(entry: ClaimStatus, final: str) -> None:
-    description = claims.encode_shared([changed(entry, backup="old")], {}, "here")
-    assert claims.decode_shared(description, SiteStatus())["data"].shared.final == final
+    description = encode_shared([changed(entry, backup="old")], {}, "here")
+    assert decode_shared(description, SiteStatus())["data"].shared.final == final
 
 
 def test_claim_that_has_left_before_a_promotion_gets_an_empty_volume_only_on_request() -> None:
     observed = Observed("here", {}, retained={"data": "/copy"})
-    (entry,) = claims.assess_claims(resource().settings, observed, SiteStatus(role="Standby"), is_primary=True)
+    (entry,) = assess_claims(resource().settings, observed, SiteStatus(role="Standby"), is_primary=True)
     assert (entry.state, entry.message) == ("Missing", "")
     promoted = [resource(role="Primary", claims=[entry])]
     with pytest.raises(FailedPrecondition):
-        claims.choose_source(promoted, pvc())
+        provisioning.choose_source(promoted, pvc())
     for claim in (pvc(mark="false"), pvc(dataSource={"name": "backup"})):
-        assert claims.choose_source(promoted, claim) is None
+        assert provisioning.choose_source(promoted, claim) is None
 
 
 @pytest.mark.parametrize(("state", "is_offered"), [("Bound", False), ("Reserved", True)])
@@ -388,8 +390,10 @@ def test_claim_waits_while_the_role_is_undecided_but_is_not_marked_as_awaiting_d
     initial_role: str, status: dict[str, Any], is_marked: bool
 ) -> None:
     with pytest.raises(FailedPrecondition) as caught:
-        claims.choose_source([structs.replace(resource(**status), spec=SPEC | {"initialRole": initial_role})], pvc())
-    assert isinstance(caught.value, claims.RoleUndecided) != is_marked
+        provisioning.choose_source(
+            [structs.replace(resource(**status), spec=SPEC | {"initialRole": initial_role})], pvc()
+        )
+    assert isinstance(caught.value, provisioning.RoleUndecided) != is_marked
 
 
 @pytest.mark.parametrize("fields", [{"action": "Drill"}, {"action": "Promote", "force": True}])
@@ -402,11 +406,9 @@ def test_standby_that_has_lost_a_volume_of_its_last_point_refuses_in_time(fields
 
 def test_claim_that_is_created_during_a_refused_demotion_gets_an_ordinary_volume() -> None:
     before = SiteStatus(role="Primary", request=Request(id="1", action="Demote"))
-    entries = claims.assess_claims(
-        resource().settings, Observed("here", {}, claims={"data": pvc()}), before, is_primary=True
-    )
+    entries = assess_claims(resource().settings, Observed("here", {}, claims={"data": pvc()}), before, is_primary=True)
     refused = resource(role="Primary", claims=entries, request=Request(id="1", action="Demote", state="Failed"))
-    assert claims.choose_source([refused], pvc()) is None
+    assert provisioning.choose_source([refused], pvc()) is None
 
 
 @pytest.mark.parametrize(
@@ -475,7 +477,7 @@ def test_created_claim_has_only_the_annotations_by_which_helm_and_cloudnativepg_
 def test_service_accepts_the_description_of_hundreds_of_shared_claims() -> None:
     def check(count: int) -> None:
         entries = [changed(OURS, name=f"data-{number}", manifest="x" * 700) for number in range(count)]
-        check_request(pb.ApplyRequest(name="shop", description=claims.encode_shared(entries, {}, "here")))
+        check_request(pb.ApplyRequest(name="shop", description=encode_shared(entries, {}, "here")))
 
     check(300)
     with pytest.raises(InvalidArgument, match="its description"):
@@ -489,23 +491,23 @@ def next_status(before: SiteStatus, role: str, volume: str) -> SiteStatus:
         "here",
         {"block": "block", "fs": "fs"},
         claims={"data": pvc(bound=True)},
-        sources={"data": CsiSource("block", REPLICA.csi_id)},
-        replicas={"data": Replica(volume)},
+        csi_volumes={"data": CsiSource("block", REPLICA.csi_id)},
+        copies={"data": VolumeCopy(volume)},
         retained=retained,
     )
-    entries = claims.assess_claims(resource().settings, observed, before, is_primary=role == "Primary")
+    entries = assess_claims(resource().settings, observed, before, is_primary=role == "Primary")
     return SiteStatus(role=role, phase="Replicating", claims=entries, retained=list(retained.values()))
 
 
 @pytest.mark.parametrize("role", ["Standby", "Primary"])
 def test_former_primary_does_not_use_the_old_volume_of_a_claim_that_the_other_site_has_replaced(role: str) -> None:
     status = next_status(next_status(SiteStatus(), "Primary", REPLICA.csi_id), "Standby", REPLICA.csi_id)
-    assert not claims.list_outdated_volumes([resource(**dict(status))])
+    assert not provisioning.list_outdated_volumes([resource(**dict(status))])
     # The service can receive the final point and promote itself between two rounds.
     for _ in range(2):
         status = next_status(status, role, OTHER_VOLUME)
         assert (status.claims[0].state, status.claims[0].volume) == ("Conflict", OTHER_VOLUME)
-        assert claims.list_outdated_volumes([resource(**dict(status))]) == {"/csi/pvc-uid"}
+        assert provisioning.list_outdated_volumes([resource(**dict(status))]) == {"/csi/pvc-uid"}
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,9 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
-from curve_kubectl.migrate.plan import Step, choose_step
+from curve_kubectl.migrate.plan import choose_step
 from curve_kubectl.migrate.state import Observed, Request, find_migration
+from curve_kubectl.migrate.steps import Step
 from curve_operator import inventory
 from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
 from curve_storage.diagnosis.assemble import assemble

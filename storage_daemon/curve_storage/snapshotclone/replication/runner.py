@@ -370,7 +370,6 @@ class Runner:
 
     async def _receive(self, offer: Offer) -> None:
         """Apply the other site's offer. During a forced promotion, give up after _FINISH_SECONDS."""
-
         is_forced = self.local.record.settings.is_forced
 
         def note_progress() -> None:

@@ -1,0 +1,98 @@
+"""Plan the last stage of a migration, which binds the PVC to its new volume. This performs no I/O.
+
+The *source* is the PVC's old PersistentVolume, and has the *record* of the migration in an annotation. The
+*destination* is the volume that the PVC will have. After a cancellation, that is the source itself.
+
+A PVC's volume and class are immutable, so the PVC is deleted and created again. The destination is first *reserved* for
+its name, so that any PVC of that name binds to it, even one that a controller has created.
+
+Until the end, the source is reserved for a temporary PVC, which keeps pods away from it. If something has changed that,
+a pod may have written to it after the copy. It is then marked as *diverged*, and the user must choose between the two.
+"""
+
+from __future__ import annotations
+
+from curve_kube.objects.storage import PersistentVolume
+from curve_kubectl.migrate import checks, manifests
+from curve_kubectl.migrate.state import (
+    Migration,
+    Observed,
+    Request,
+    is_reserved_for,
+    phase_of,
+    policy_of,
+)
+from curve_kubectl.migrate.steps import (
+    POLICY_FIELD,
+    Step,
+    claim_ref_patch,
+    delete_object,
+    patch_volume,
+    reserve_volume,
+    wait_for_deletion,
+)
+from curve_operator.names import MIGRATION_DIVERGED_KEY, MIGRATION_KEY
+from curve_storage.errors import AlreadyExists
+
+
+def plan_switch(
+    request: Request, observed: Observed, source: PersistentVolume, migration: Migration, destination: PersistentVolume
+) -> Step:
+    """Return the next step towards a PVC that is bound to the destination, and finally the one that ends the record."""
+    claim = observed.claim
+    is_cancelled = destination.name == source.name
+    # A concurrent command may have started the copy again, which would undo the application's writes. Kubernetes keeps
+    # the temporary PVC of the copy until no pod uses it, and no pod can start without that PVC.
+    if not is_cancelled and migration.target_claim in observed.temporary:
+        name = f"{request.curve_namespace}/{migration.target_claim}"
+        return Step("wait", f"waiting until no pod or finalizer holds the temporary PVC {name}")
+    # The volume for a read-only PVC was provisioned as a writable one.
+    modes = {} if is_cancelled else {"accessModes": migration.claim["spec"]["accessModes"]}
+    if step := reserve_volume(request, destination, request.namespace, request.name, claim, **modes):
+        return step
+    if claim is None:
+        final = manifests.build_final_claim(migration, destination, observed.deleted_owners)
+        return Step("create", "creating the PVC again", final)
+    if claim.is_deleting:
+        if users := checks.find_users(request, observed):
+            return wait_for_deletion(users)
+        finalizers = ", ".join(claim.metadata.finalizers)
+        return Step("wait", f"waiting for the finalizers of the PVC: {finalizers}")
+    # The PVC names another volume. It must be deleted, which is done only if it is the original one.
+    if (bound := claim.spec.volume_name or destination.name) != destination.name:
+        if claim.uid != migration.claim["uid"]:
+            raise AlreadyExists(
+                f"cannot give the PVC its data: it was created again by someone else, for pv/{bound}",
+                todo="Suspend the tool that has created it, save anything that was written to it, delete it, and "
+                f"repeat the command. The data is retained in pv/{destination.name}",
+            )
+        # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
+        if phase_of(destination) != "Available":
+            return Step("wait", f"waiting for pv/{destination.name} to become available")
+        # The deletion below applies only to the observed version of the PVC. A PVC that is still Bound would keep its
+        # version through a concurrent cancellation, and a late deletion would then succeed. An unbound one gets a new
+        # version when it is bound again.
+        if phase_of(claim) == "Bound":
+            return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{source.name}")
+        return delete_object(claim, "deleting the PVC, whose volume is retained")
+    if observed.volume_of(claim) is None:
+        return Step("wait", "waiting for Kubernetes to bind the PVC")
+    return _finish(request, source, migration, destination)
+
+
+def _finish(request: Request, source: PersistentVolume, migration: Migration, destination: PersistentVolume) -> Step:
+    """Return the next step after the PVC is bound: unmark the destination first, then remove the record."""
+    unmarked = {"labels": {MIGRATION_KEY: None}, "annotations": {MIGRATION_KEY: None, MIGRATION_DIVERGED_KEY: None}}
+    policy = {POLICY_FIELD: migration.destination_policy}
+    message = f"the PVC is bound to pv/{destination.name}"
+    if destination.name == source.name:
+        return patch_volume(source, message, unmarked, **policy)
+    is_labelled = MIGRATION_KEY in destination.metadata.labels
+    if is_labelled or policy_of(destination) != migration.destination_policy:
+        return patch_volume(destination, message, unmarked, **policy)
+    # With the UID of the deleted PVC, the source is Released. Nothing can bind to it, and it shows whose it was.
+    reference = claim_ref_patch(request.namespace, request.name, migration.claim["uid"])
+    # It is too late to cancel if a controller has bound a new PVC to the copy after the source was given back.
+    is_untouched = is_reserved_for(source, request.curve_namespace, migration.source_claim)
+    metadata = {"annotations": {MIGRATION_KEY: None, MIGRATION_DIVERGED_KEY: None if is_untouched else "true"}}
+    return patch_volume(source, message, metadata, claimRef=reference, persistentVolumeReclaimPolicy="Retain")

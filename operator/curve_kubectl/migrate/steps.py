@@ -1,0 +1,146 @@
+"""The steps of which a migration consists. Each is one request to the API server, or a wait.
+
+An update or a deletion applies only to the observed version of its object, so a step that a concurrent command has
+overtaken fails. The *source* is the PersistentVolume that the PVC has at the start. An annotation on it holds the
+*record* of the migration.
+
+Most steps change the `claimRef` of a PersistentVolume, which Kubernetes interprets as follows:
+
+- With a PVC's name but no UID, the volume is *reserved*: it is Available, but only a PVC of that name can bind to it.
+- With the UID of an existing PVC, it belongs to that PVC.
+- With any other UID, it is *Released*. Nothing can bind to it, and its data survives only under the policy Retain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kubectl.migrate import manifests
+from curve_kubectl.migrate.state import (
+    Migration,
+    Observed,
+    Request,
+    claim_ref_of,
+    is_reserved_for,
+    phase_of,
+)
+from curve_operator import names
+from curve_operator.names import MIGRATION_KEY
+
+POLICY_FIELD = "persistentVolumeReclaimPolicy"
+
+
+@dataclass(frozen=True)
+class Step:
+    """The next step of a PVC's migration, and the message that describes it to the user.
+
+    Attributes:
+        subject: The manifest to create, or the kind, name and version of the object to patch or delete.
+        patch: A JSON merge patch.
+        planned: The objects that later steps will create. The API server must accept them in a dry run first.
+        warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
+    """
+
+    action: Literal["create", "patch", "delete", "wait", "done"]
+    message: str
+    subject: Manifest = field(default_factory=dict)
+    patch: Manifest = field(default_factory=dict)
+    planned: Sequence[Manifest] = ()
+    warning: str = ""
+
+
+def _identify(item: KubeObject) -> Manifest:
+    """Return the subject of a step that changes an existing object."""
+    version = item.metadata.resource_version
+    metadata = {"namespace": item.namespace, "name": item.name, "uid": item.uid, "resourceVersion": version}
+    return {"kind": item.resource.kind, "metadata": metadata}
+
+
+def delete_object(item: KubeObject, message: str) -> Step:
+    return Step("delete", message, _identify(item))
+
+
+def patch_volume(volume: PersistentVolume, message: str, metadata: Manifest | None = None, **spec: Any) -> Step:
+    version = {"resourceVersion": volume.metadata.resource_version}
+    return Step("patch", message, _identify(volume), {"metadata": {**version, **(metadata or {})}, "spec": spec})
+
+
+def write_record(source: PersistentVolume, migration: Migration, message: str) -> Step:
+    """Return the step that writes the record of the migration to the source."""
+    return patch_volume(source, message, {"annotations": {MIGRATION_KEY: migration.encode()}})
+
+
+def claim_ref_patch(namespace: str, name: str, uid: str | None = None) -> dict[str, str | None]:
+    """Return the patch of a `claimRef`. Without a UID, it reserves the volume for the next PVC of this name."""
+    return {"namespace": namespace, "name": name, "uid": uid, "resourceVersion": None}
+
+
+def release_volume(request: Request, volume: PersistentVolume) -> Step:
+    """Return the step that retains a PersistentVolume and prevents any new PVC from binding to its stale data."""
+    return patch_volume(
+        volume,
+        f"retaining pv/{volume.name}",
+        {"labels": {MIGRATION_KEY: request.key}},
+        # No PVC has the volume's UID.
+        claimRef=claim_ref_patch(request.namespace, request.name, volume.uid),
+        persistentVolumeReclaimPolicy="Retain",
+    )
+
+
+def reserve_volume(
+    request: Request,
+    volume: PersistentVolume,
+    namespace: str,
+    name: str,
+    claim: PersistentVolumeClaim | None,
+    **spec: Any,
+) -> Step | None:
+    """Return the step that lets the PVC `name` bind to a volume, or None if it can. The PVC need not exist."""
+    # A PVC that names another volume has to be created again, so the reservation is for the next one of its name.
+    can_bind = claim is not None and claim.spec.volume_name in ("", volume.name)
+    claim_uid = claim.uid if claim and can_bind else None
+    # Kubernetes fills in the UID when it binds a Pending PVC, but not for one that is bound or has lost its volume.
+    uid_to_write = claim_uid if claim and phase_of(claim) != "Pending" else None
+    present_uid = claim_ref_of(volume).uid or None
+    if is_reserved_for(volume, namespace, name) and present_uid in (uid_to_write, claim_uid):
+        return None
+    return patch_volume(
+        volume,
+        f"reserving pv/{volume.name} for the PVC",
+        # The label lets a later command find the reservation even if the record has been lost.
+        {"labels": {MIGRATION_KEY: request.key}},
+        claimRef=claim_ref_patch(namespace, name, uid_to_write),
+        persistentVolumeReclaimPolicy="Retain",
+        **spec,
+    )
+
+
+def wait_for_deletion(pods: Sequence[str]) -> Step:
+    return Step("wait", f"waiting until these pods have been deleted: {names.abbreviate(pods)}")
+
+
+def explain_cancelling(request: Request, source: PersistentVolume) -> str:
+    return f"To cancel the migration, run: {request.format_command('--back-to', source.name)}"
+
+
+def find_original(observed: Observed, migration: Migration) -> PersistentVolumeClaim | None:
+    """Return the PVC with which the migration began, unless it has been deleted."""
+    return observed.claim if observed.claim and observed.claim.uid == migration.claim["uid"] else None
+
+
+def summarize_claim(observed: Observed) -> Manifest:
+    """Return the parts of the PVC that the record keeps, in order to create it again."""
+    assert observed.claim_manifest is not None
+    return manifests.summarize_claim(observed.claim_manifest)
+
+
+def build_claims(request: Request, source: PersistentVolume, migration: Migration) -> list[dict[str, Any]]:
+    """Return the two temporary PVCs through which a pod copies the source."""
+    return [
+        manifests.build_source_claim(request, migration, source),
+        manifests.build_target_claim(request, migration, source),
+    ]
