@@ -175,34 +175,50 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
     """
     classes = {each.name: each for each in kubectl.list(StorageClass)}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
-    # For that warning: by namespace, an older backup from which an earlier command has restored a block PVC.
-    earlier: dict[str, ClaimBackup] = {}
+    older_block_backups: dict[str, ClaimBackup] = {}
     for each in restores:
-        if claim := claims[each.namespace].get(each.backup.name):
-            # Find the backup from which the existing PVC was created.
-            sources = {claim_backups.source_name(backup, each.namespace): backup for backup in each.history}
-            source = sources.get(_source_of(claim), each.backup)
-            if source != each.backup and not source.shared:
-                earlier[each.namespace] = source
-            # Follow the restore that is under way. A PVC that is already bound to an older backup is reported below as
-            # existing.
+        claim = claims[each.namespace].get(each.backup.name)
+        if claim and (older := _find_older_source(each, claim)):
+            if not older.shared:
+                older_block_backups[each.namespace] = older
+            # Follow the restore that is under way. A PVC that is already bound to the older backup counts as existing.
             if claim.status.phase != "Bound":
-                each.backup = source
-        name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
-        each.storage_class = classes.get(name, StorageClass())
-        if claim and claim.is_deleting:
-            each.fail("a PVC of this name is still being deleted. Repeat the command when it is gone")
-        elif claim and not each.is_source_of(claim):
-            each.result = "exists"
-            each.report("the PVC exists, and is left unchanged. To restore it, delete it first or use --to")
-        # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
-        elif drivers.get(each.storage_class.provisioner) != each.backup.shared:
-            each.fail(
-                f"this Curve cluster has no StorageClass {name!r} for {'shared' if each.backup.shared else 'block'} "
-                f"volumes. Create it, or choose another with --class {each.backup.storage_class}=NAME"
-            )
-        elif claim:
-            each.result = "restored" if claim.status.phase == "Bound" else "pending"
+                each.backup = older
+        class_name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
+        each.storage_class = classes.get(class_name, StorageClass())
+        _set_result(each, claim, class_name, drivers)
+    _warn_of_mixed_instants(restores, older_block_backups)
+
+
+def _find_older_source(restore: Restore, claim: PersistentVolumeClaim) -> ClaimBackup | None:
+    """Return the backup from which an earlier command has created a PVC, if that is not the one chosen now."""
+    sources = {claim_backups.source_name(backup, restore.namespace): backup for backup in restore.history}
+    source = sources.get(_source_of(claim))
+    return None if source == restore.backup else source
+
+
+def _set_result(
+    restore: Restore, claim: PersistentVolumeClaim | None, class_name: str, drivers: Mapping[str, bool]
+) -> None:
+    """Update a restore's result from the PVC that has its name, if any, and from its StorageClass."""
+    backup = restore.backup
+    if claim and claim.is_deleting:
+        restore.fail("a PVC of this name is still being deleted. Repeat the command when it is gone")
+    elif claim and not restore.is_source_of(claim):
+        restore.result = "exists"
+        restore.report("the PVC exists, and is left unchanged. To restore it, delete it first or use --to")
+    # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
+    elif drivers.get(restore.storage_class.provisioner) != backup.shared:
+        restore.fail(
+            f"this Curve cluster has no StorageClass {class_name!r} for {'shared' if backup.shared else 'block'} "
+            f"volumes. Create it, or choose another with --class {backup.storage_class}=NAME"
+        )
+    elif claim:
+        restore.result = "restored" if claim.status.phase == "Bound" else "pending"
+
+
+def _warn_of_mixed_instants(restores: Sequence[Restore], earlier: Mapping[str, ClaimBackup]) -> None:
+    """Warn of each namespace that gets newer block backups than the one that was `earlier` restored into it."""
     # A schedule backs up the block PVCs of a namespace at one instant. Restoring some of them from one run and the rest
     # from a later one loses that consistency, for example between a database and its replica.
     unfinished = {each.namespace for each in restores if each.result == "planned" and not each.backup.shared}

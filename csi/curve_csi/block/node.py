@@ -1,35 +1,28 @@
 """The CSI node service of the block driver: stage (attach, format, mount), publish (bind), report and resize.
 
-It keeps no state. Everything is read from mountinfo and the volume host, so the plugin can restart at any time.
-
-The volume host is the daemon on each node that serves volumes as block devices. An attachment is its record of one such
-device. An attachment is dead if its file system is broken, its process has failed, or it was fenced: the volume has got
-a newer epoch, so the storage rejects the writes of this device.
+It keeps no state. Everything is read from mountinfo and the volume host, so the plugin can restart at any time. An
+*attachment* is the volume host's record of the block device of one volume.
 
 The kubelet *stages* a volume once on a node, which mounts its file system at the staging path, and then *publishes* it
 for each pod, which binds that mount to the pod's target path. A raw block volume (`block`) has no staged mount, and its
 device node is bound instead. The *publish context* is what the controller returned when it attached the volume at the
-MDS, including the epoch. `trim_gate` keeps the background fstrim away from a staging path while it changes.
+MDS. It includes the *epoch*, a number that the MDS raises to fence the previous node.
 
-The *epoch* is a number that the MDS raises when it attaches the volume to another node. `devices` keeps each published
-raw block device open, so that a pod cannot free its number and then reach another volume that gets that number.
-
-An unmounted staging path is removed, even if it is created again at once. That makes the kernel drop the copies of the
-mount in other mount namespaces, which would keep the device busy. An error is *final* if its gRPC code tells the
-kubelet that the call has left nothing behind to clean up.
+`trim_gate` keeps the background fstrim away from a staging path while it changes. `devices` keeps each published raw
+block device open, so that a pod cannot free its number and then reach another volume that gets that number.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from curve_csi.block import blank_check, capabilities, filesystem, parameters, volume_id
-from curve_csi.block.controller import EPOCH, SHARED, WRITTEN
+from curve_csi.block import capabilities, filesystem, parameters, volume_id
+from curve_csi.block.controller import EPOCH, SHARED
 from curve_csi.block.device_holder import DeviceHolder
+from curve_csi.block.staging import Stager, Staging, find_defect, list_published_targets
 from curve_csi.block.trim import TrimGate
 from curve_csi.host import mounts
 from curve_csi.host.usage import usage_of
@@ -42,41 +35,22 @@ from curve_csi.spec import topology
 from curve_csi.spec.health import HEALTHY, Condition, attachment_condition, volume_health
 from curve_csi.spec.validation import refuse_unknown_attributes, require
 from curve_storage.errors import (
-    CurveError,
     DeadlineExceeded,
     FailedPrecondition,
     Internal,
     NotFound,
-    Unavailable,
 )
 from curve_storage.proto import volumehost_pb2 as host
-from curve_storage.system import mountinfo
-from curve_storage.telemetry import logs
 
-log = logs.get("curve_csi.block.node")
 Mode = csi.VolumeCapability.AccessMode
-Staging = csi.NodeStageVolumeRequest | csi.NodePublishVolumeRequest
 USAGE_TIMEOUT = 5.0
 
 
-async def run_cleanup(step: Awaitable[None], where: str) -> None:
-    """Run a cleanup step, and only log its failure, so that it does not mask the original error."""
-    try:
-        await step
-    except Exception as error:
-        log.warning("a cleanup step failed while staging a volume; continuing", volume=where, reason=str(error))
-
-
-def _find_defect(attachment: host.Attachment, epoch: str) -> str:
-    """Return why this node's attachment of a volume must be replaced before another pod uses it, or ''.
-
-    An attachment with an older fencing epoch than the `epoch` of the publish context counts as fenced, because an idle
-    device learns that only after some seconds.
-    """
-    # An attachment with epoch 0 was made without naming an epoch, so there is nothing to compare.
-    if attachment.health == host.HEALTH_FENCED or (epoch.isdigit() and int(epoch) > attachment.epoch > 0):
-        return "was fenced"
-    return "is broken" if attachment.health in (host.HEALTH_BROKEN, host.HEALTH_FAILED) else ""
+def _is_staged(attachment: host.Attachment | None, epoch: str, staging: str, *, block: bool) -> bool:
+    """Return whether a volume has a working device and, unless it is a raw block volume, a staged mount."""
+    if attachment is None or not attachment.device or find_defect(attachment, epoch):
+        return False
+    return block or mounts.mount_at(staging) is not None
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
@@ -101,6 +75,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._locks = OperationLocks()
         self.devices = DeviceHolder()
         self.trim_gate = TrimGate()
+        self._stager = Stager(volumes, self.devices)
 
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: Any) -> csi.NodeStageVolumeResponse:
         require(request.volume_id, "volume_id")
@@ -109,170 +84,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         with self._locks.hold(request.volume_id, "NodeStageVolume") as report_step:
             async with self.trim_gate.closed(staging):
-                await self._attach_and_stage(request, staging, capability, report_step)
+                await self._stager.attach_and_stage(request, staging, capability, report_step)
         return csi.NodeStageVolumeResponse()
-
-    async def _attach_and_stage(
-        self, request: Staging, staging: str, capability: csi.VolumeCapability, report_step: Callable[[str], None]
-    ) -> host.Attachment:
-        """Attach the volume and mount its file system at the staging path, replacing a dead attachment first."""
-        number = volume_id.parse(request.volume_id).number
-        epoch = request.publish_context.get(EPOCH, "")
-        if not epoch.isdigit():
-            raise FailedPrecondition(
-                "the publish context has no epoch", where=request.volume_id, todo="Attach the volume to this node first"
-            )
-        read_only = request.publish_context.get("readOnly") == "true"
-        block = capability.WhichOneof("access_type") == "block"
-        shared = SHARED in request.publish_context
-        if shared and not block:
-            raise FailedPrecondition(
-                "cannot mount a file system on a volume that is shared between nodes",
-                where=request.volume_id,
-                todo="Use `volumeMode: Block`",
-            )
-        if (old := await self._host.find(number)) is not None and (defect := _find_defect(old, epoch)):
-            if users := self._published_targets(old, staging, block):
-                raise Unavailable(
-                    f"the volume {defect} on this node, and a pod still has the dead mount: {users[0]}",
-                    where=request.volume_id,
-                    todo="The operation is retried. Pods with a controller are recreated automatically; delete "
-                    "any other pod manually",
-                )
-            await mounts.unmount(staging)
-            if not block:
-                mounts.remove_mount_point(staging)
-            # This fails while any container still has the old file system, which a new mount would share.
-            await self._detach_after_failure(
-                number, Unavailable(f"the volume {defect} on this node"), request.volume_id
-            )
-        attachment = await self._host.attach(number, int(epoch), read_only, shared)
-        if not block:
-            try:
-                await self._stage(attachment, staging, capability, request, report_step)
-            except BaseException as error:
-                # Detach after any failure, because the kubelet never unstages a volume after a final error. A volume
-                # that an earlier call has mounted keeps its device.
-                if mounts.mount_at(staging) is None:
-                    await self._detach_after_failure(number, error, request.volume_id)
-                # Unavailable is not a final error, so the kubelet retries or unstages the volume that stays mounted.
-                elif isinstance(error, Exception):
-                    raise Unavailable(
-                        f"{error} (and the volume is still mounted)",
-                        where=staging,
-                        todo="The operation is retried automatically",
-                    ) from error
-                raise
-        elif not read_only:
-            # Before mkfs, the driver writes a marker to the device that allows an interrupted mkfs to be repeated. The
-            # volume now gets raw data instead, so the marker is obsolete.
-            await run_cleanup(blank_check.remove_marker(attachment.device), request.volume_id)
-        return attachment
-
-    async def _detach_after_failure(self, number: int, reason: BaseException, where: str) -> None:
-        """Detach a volume after staging has failed, or because its attachment is dead.
-
-        Raises:
-            Unavailable: The volume is still attached. This code makes the kubelet retry or unstage the volume.
-        """
-        try:
-            await self.devices.release(number)
-            await self._host.detach(number)
-        except Exception as error:
-            log.warning(
-                "failed to detach an unusable volume; it is still attached",
-                volume=where,
-                reason=str(error),
-            )
-            # A cancellation is no Exception, and must not be replaced by another error.
-            if isinstance(reason, Exception):
-                raise Unavailable(
-                    f"{reason} (and the volume is still attached: {error})",
-                    where=where,
-                    todo="The operation is retried automatically",
-                ) from reason
-
-    async def _stage(
-        self,
-        attachment: host.Attachment,
-        staging: str,
-        capability: csi.VolumeCapability,
-        request: Staging,
-        report_step: Callable[[str], None],
-    ) -> None:
-        """Mount the device at the staging path unless it is already there. It is formatted or checked first."""
-        attributes = request.volume_context
-        read_only = request.publish_context.get("readOnly") == "true"
-        kind = capabilities.filesystem(capability, parameters.filesystem_of(attributes))
-        device = attachment.device
-        present = mounts.mount_at(staging)
-        if present is not None and present.device_number == mounts.device_number(device):
-            return
-        if present is not None:
-            # This mount belongs to a device that no longer exists, because the node was rebooted or fenced.
-            await mounts.unmount(staging)
-            mounts.remove_mount_point(staging)
-        Path(staging).mkdir(parents=True, exist_ok=True)
-        kind = await filesystem.prepare(
-            device,
-            kind,
-            attributes.get("mkfsOptions", ""),
-            read_only=read_only,
-            # A volume that has never been written need not be scanned in full to prove that it is blank.
-            written=request.publish_context.get(WRITTEN) != "false",
-            # Insist on the type only if it was requested, and not for a copy, which has the file system of its source.
-            strict=bool(capability.mount.fs_type) and parameters.COPIED not in attributes,
-            report_step=report_step,
-        )
-        options = list(capability.mount.mount_flags)
-        if kind == "xfs":
-            # This allows copies of a volume, which share a UUID, to be mounted on the same node.
-            options.append("nouuid")
-        report_step("mounting the file system")
-        if read_only:
-            await mounts.mount_read_only(device, staging, kind, options)
-            return
-        await mounts.mount(device, staging, kind, options)
-        await self._grow_staged(device, staging, kind, options, report_step)
-
-    async def _grow_staged(
-        self, device: str, staging: str, kind: str, options: list[str], report_step: Callable[[str], None]
-    ) -> None:
-        """Grow the file system, in case the PVC was expanded while it was not mounted.
-
-        A failure is only logged, because the file system remains usable at its old size.
-        """
-        mount = mounts.mount_at(staging)
-        if mount is None or mount.read_only:
-            return
-        report_step("growing the file system")
-        try:
-            await filesystem.grow(device, staging, kind)
-        # If this node does not permit an online resize, resize the file system while it is unmounted.
-        except FailedPrecondition:
-            await mounts.unmount(staging)
-            try:
-                await filesystem.grow_unmounted(device)
-            except CurveError as error:
-                # Mounting a half-resized file system would erase the marker by which the next call repairs it.
-                if await filesystem.is_resize_interrupted(device):
-                    raise
-                log.error(
-                    "failed to grow the file system to the size of its volume; it keeps its old size",
-                    volume=device,
-                    reason=str(error),
-                )
-            await mounts.mount(device, staging, kind, options)
-        except CurveError as error:
-            log.error(
-                "failed to grow the file system to the size of its volume; it keeps its old size",
-                volume=device,
-                reason=str(error),
-            )
-        # The call was cancelled. Unmount, so that the next call repeats the resize.
-        except BaseException:
-            await run_cleanup(mounts.unmount(staging), device)
-            raise
 
     async def NodeUnstageVolume(
         self, request: csi.NodeUnstageVolumeRequest, context: Any
@@ -306,14 +119,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             # attachment, device or staged mount has gone since, or if the attachment is dead. That needs the epoch.
             epoch = request.publish_context.get(EPOCH, "")
             block = capability.WhichOneof("access_type") == "block"
-            if epoch and (
-                attachment is None
-                or not attachment.device
-                or _find_defect(attachment, epoch)
-                or not (block or mounts.mount_at(staging))
-            ):
+            if epoch and not _is_staged(attachment, epoch, staging, block=block):
                 async with self.trim_gate.closed(staging):
-                    attachment = await self._attach_and_stage(request, staging, capability, report_step)
+                    attachment = await self._stager.attach_and_stage(request, staging, capability, report_step)
             if attachment is None or not attachment.device:
                 raise FailedPrecondition(
                     "the volume is not staged on this node", where=request.volume_id, todo="Call NodeStageVolume first"
@@ -346,7 +154,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             rule = "Explicit write ownership allows one pod on each node"
         else:
             return
-        for other in self._published_targets(attachment, staging, block):
+        for other in list_published_targets(attachment, staging, block):
             # The kubelet binds a raw block device at two paths for each pod.
             is_same_pod = block and mounts.pod_of(other) == mounts.pod_of(target) != ""
             if other != os.path.normpath(target) and not is_same_pod:
@@ -355,19 +163,6 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                     where=target,
                     todo=f"{rule}: wait for the other pod to terminate",
                 )
-
-    def _published_targets(self, attachment: host.Attachment, staging: str, block: bool) -> list[str]:
-        """Return the paths at which the volume is published to pods."""
-        if block and not attachment.device:
-            return []
-        if block:
-            return [str(mount.target) for mount in mounts.binds_of_device(attachment.device)]
-        table = mountinfo.mounts()
-        staged = mountinfo.find_topmost(staging, table)
-        if staged is None:
-            return []
-        others = {str(mount.target) for mount in mounts.same_source(staged, table)}
-        return sorted(others - {os.path.normpath(staging)})
 
     async def _publish(self, source: str, target: str, block: bool, read_only: bool) -> None:
         """Bind-mount the device or staging path `source` at `target`, replacing a mount of anything else."""

@@ -36,6 +36,7 @@ from curve_csi.recovery import pod_policy
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.kubelet_leases import KubeletMonitor
 from curve_csi.recovery.node_inventory import NodeInventory
+from curve_kube.objects.storage import VolumeAttachment
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition
 from curve_storage.fs.admin.eviction import evict
@@ -54,6 +55,10 @@ MAX_CONCURRENT_NODES = 8
 _FENCE_TIMEOUT = 10.0
 _RECHECK_INTERVAL = 5.0
 """Seconds until a recovered node is checked again, because its remaining pods may have been deleted since."""
+_MASS_OUTAGE = (
+    "The node has missed its storage heartbeats but was not fenced: at least half of all kubelets have stopped, so the "
+    "control plane itself may be cut off. If the node is powered off, give it the out-of-service taint"
+)
 log = logs.get("curve_csi.recovery")
 
 
@@ -116,8 +121,8 @@ class LostNodeRecovery:
     async def _release_evicted(self, inventory: NodeInventory) -> None:
         """Release the evicted mounts of nodes that returned before their recovery finished.
 
-        An evicted mount no longer works, so its pods must be recreated. `dead_mounts` does that, but only once the MDS
-        has stopped listing the mount.
+        An evicted mount no longer works, so its pods must be recreated. Another check of the controller does that, but
+        only once the MDS has stopped listing the mount.
 
         A heartbeat does not prove that a node has returned, because after an MDS leader change every node appears to
         have sent one. The kubelet must have renewed its Lease too.
@@ -134,30 +139,32 @@ class LostNodeRecovery:
         request = filesystems_pb2.ReleaseRequest(mount_id=mount.id)
         await self._cluster.mds.filesystems.ReleaseMount(request, timeout=_FENCE_TIMEOUT)
 
-    async def _run_recovery(self, inventory: NodeInventory, held: mds.HoldingNode) -> None:
+    async def _run_recovery(self, inventory: NodeInventory, holder: mds.HoldingNode) -> None:
         pause = 0.0
         try:
-            if await self._recover_if_lost(inventory, held):
+            if await self._recover_if_lost(inventory, holder):
                 pause = _RECHECK_INTERVAL
         # Another controller replica was faster, or the node sent a heartbeat.
         except (Aborted, FailedPrecondition) as error:
             log.info(
-                "recovery of an unresponsive node was interrupted; checking it again", node=held.name, reason=str(error)
+                "recovery of an unresponsive node was interrupted; checking it again",
+                node=holder.name,
+                reason=str(error),
             )
         except CurveError as error:
-            log.warning("failed to recover an unresponsive node; retrying", node=held.name, reason=str(error))
+            log.warning("failed to recover an unresponsive node; retrying", node=holder.name, reason=str(error))
         except Exception:
-            log.exception("unexpected error while recovering an unresponsive node; retrying", node=held.name)
-        self._due[held.name] = self._cluster.clock.monotonic() + pause
+            log.exception("unexpected error while recovering an unresponsive node; retrying", node=holder.name)
+        self._due[holder.name] = self._cluster.clock.monotonic() + pause
 
-    async def _recover_if_lost(self, inventory: NodeInventory, held: mds.HoldingNode) -> bool:
+    async def _recover_if_lost(self, inventory: NodeInventory, holder: mds.HoldingNode) -> bool:
         """Fence an unresponsive node and move its pods, provided that its kubelet has stopped too.
 
         Return True if the node was handled or is not part of this Kubernetes cluster, and False if it does not count as
         lost yet.
         """
         objects = self._objects
-        name = held.name
+        name = holder.name
         node = await objects.node(name)
         if node is not None and node.is_ready and not self._kubelets.has_stopped(name):
             return False
@@ -165,30 +172,23 @@ class LostNodeRecovery:
         # which is not worth an event.
         if not self._kubelets.is_trustworthy:
             if self._kubelets.is_mass_outage and node is not None:
-                await objects.record_event(
-                    name,
-                    "CurveTooManyNodesLost",
-                    "The node has missed its storage heartbeats but was not fenced: at least half of all kubelets "
-                    "have stopped, so the control plane itself may be cut off. If the node is powered off, give it "
-                    "the out-of-service taint",
-                )
+                await objects.record_event(name, "CurveTooManyNodesLost", _MASS_OUTAGE)
             return False
         node_pods = await objects.pods_on(name, inventory.cluster)
-        found = await asyncio.gather(*(objects.attachment(inventory.handle(each), name) for each in held.volumes))
-        attachments = {volume.id: each for volume, each in zip(held.volumes, found, strict=True) if each is not None}
+        found = await asyncio.gather(*(objects.attachment(inventory.handle(each), name) for each in holder.volumes))
+        attachments = {volume.id: each for volume, each in zip(holder.volumes, found, strict=True) if each is not None}
         if node is not None or node_pods or attachments:
             self._known_nodes.add(name)
         if name not in self._known_nodes:
             # The node does not belong to this Kubernetes cluster.
             return True
         # Mounts elsewhere on the node were not made by the driver, and are left alone.
-        mounts = [each for each in held.mounts if Path(each.path).is_relative_to(self._mounts)]
+        mounts = [each for each in holder.mounts if Path(each.path).is_relative_to(self._mounts)]
         # Include volumes that a pod uses although their VolumeAttachment has been removed.
-        used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in node_pods)}
+        used = {volume.id for volume in holder.volumes if any(volume.id in pod.volumes for pod in node_pods)}
         # No other node can take over a local volume, and fencing it would wait for the lost node's own disk.
-        local = {volume.id for volume in held.volumes if is_local_pool(volume.pool)}
-        # From here on, `plan` only shrinks. What cannot be fenced or deleted drops out, and waits for the next attempt.
-        # `mounts` is filtered to match.
+        local = {volume.id for volume in holder.volumes if is_local_pool(volume.pool)}
+        # What cannot be fenced or deleted drops out of the plan, and waits for the next attempt.
         plan = pod_policy.plan(node_pods, (used | attachments.keys()) - local, {each.filesystem for each in mounts})
         mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         if plan.volumes or mounts or plan.moved:
@@ -196,30 +196,44 @@ class LostNodeRecovery:
             mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         # Fencing may have failed for everything, so the plan is tested again.
         if plan.volumes or mounts or plan.moved or plan.recreated:
-            # The taint comes first, or replacement pods could be scheduled on this node while it still counts as ready.
-            # It records the version of the Lease, so that it can be lifted once the kubelet renews that.
-            await objects.taint_node(name, self._kubelets.version(name))
-            # Only pods whose storage has been fenced are left in the plan.
-            to_delete = [*plan.moved, *plan.recreated]
-            deleted = await asyncio.gather(*(objects.delete_pod(pod, force=pod in plan.moved) for pod in to_delete))
-            plan = pod_policy.exclude_undeleted(
-                plan, [pod for pod, done in zip(to_delete, deleted, strict=True) if not done]
-            )
-            await self._record_events(name, plan)
-            # Kubernetes would wait six minutes for the kubelet to report that it has unmounted the volumes.
-            await objects.mark_not_in_use(
-                name, [inventory.handle(each) for each in held.volumes if each.id in plan.volumes]
-            )
-            for number in plan.volumes & attachments.keys():
-                await objects.delete_attachment(attachments[number])
-            for mount in mounts:
-                if mount.filesystem in plan.filesystems:
-                    await self._release(mount)
+            plan = await self._move_pods(inventory, holder, plan, mounts, attachments)
         for pod, reason in plan.left:
             await objects.record_event(
                 pod, "CurvePodNotMoved", f"Node {name} is lost, but this pod was not moved: {reason}"
             )
         return True
+
+    async def _move_pods(
+        self,
+        inventory: NodeInventory,
+        holder: mds.HoldingNode,
+        plan: pod_policy.Plan,
+        mounts: Sequence[mds.HeldMount],
+        attachments: Mapping[int, VolumeAttachment],
+    ) -> pod_policy.Plan:
+        """Delete the pods of a fenced node, and free their storage. Return the plan without what has failed."""
+        objects = self._objects
+        name = holder.name
+        # The taint comes first, or replacement pods could be scheduled on this node while it still counts as ready.
+        # It records the version of the Lease, so that it can be lifted once the kubelet renews that.
+        await objects.taint_node(name, self._kubelets.version(name))
+        # Only pods whose storage has been fenced are left in the plan.
+        to_delete = [*plan.moved, *plan.recreated]
+        deleted = await asyncio.gather(*(objects.delete_pod(pod, force=pod in plan.moved) for pod in to_delete))
+        plan = pod_policy.exclude_undeleted(
+            plan, [pod for pod, done in zip(to_delete, deleted, strict=True) if not done]
+        )
+        await self._record_events(name, plan)
+        # Kubernetes would wait six minutes for the kubelet to report that it has unmounted the volumes.
+        await objects.mark_not_in_use(
+            name, [inventory.handle(each) for each in holder.volumes if each.id in plan.volumes]
+        )
+        for number in plan.volumes & attachments.keys():
+            await objects.delete_attachment(attachments[number])
+        for mount in mounts:
+            if mount.filesystem in plan.filesystems:
+                await self._release(mount)
+        return plan
 
     async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
         """Fence a lost node's volumes and file system mounts, and return the plan without those for which that failed.

@@ -17,6 +17,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 from curve_kube import selectors
 from curve_kube.objects.catalog import find_kind
@@ -125,11 +126,10 @@ class Migrator:
             if name and name not in volumes and (volume := self._user.get(PersistentVolume, name)):
                 volumes[name] = volume
 
-        # `found` is (the source PersistentVolume, the record of the migration).
         # Read the destination before the PVC. If Kubernetes binds the two in between, a patch that is based on this
         # observation carries an outdated version of the volume and fails, instead of undoing the binding.
         if found := find_migration(labelled):
-            add_volume(found[1].destination)
+            add_volume(found.migration.destination)
         manifest = self._user.get_manifest(PersistentVolumeClaim, self._request.name)
         claim = None if manifest is None else from_manifest(PersistentVolumeClaim, manifest)
         labelled_pods = self._curve.list(Pod, labels=self._selector)
@@ -139,7 +139,7 @@ class Migrator:
             add_volume(each.spec.volume_name)
         observed = Observed(manifest, labelled, volumes, self._user.list(Pod), temporary_claims, temporary_pods)
         if found:
-            migration = found[1]
+            migration = found.migration
             # The PVC is about to be created again with its recorded owner references. Those of deleted owners are
             # left out, or the garbage collector could delete it at once.
             if claim is None:
@@ -163,9 +163,13 @@ class Migrator:
         target_class = observed.classes.get(self._request.to_class)
         if source is None or target_class is None:
             return False
-        # `in_controller` returns a function that runs a command in the controller's pod. The lambda delays the search
-        # for that pod until a command is run, because most migrations need none.
-        encryption = Encryption(lambda *words: self._curve.in_controller(self._curve.list_driver_pods())(*words))
+
+        # The controller's pod is looked for only when a command is run, because most migrations need none.
+        def run_in_controller(*words: str) -> Any:
+            curve = self._curve.in_controller(self._curve.list_driver_pods())
+            return curve(*words)
+
+        encryption = Encryption(run_in_controller)
         is_encrypted = encryption.is_volume_encrypted(source, observed.classes.get(class_of(source)), self._drivers)
         return is_encrypted and not encryption.is_class_encrypted(target_class)
 
@@ -205,13 +209,13 @@ class Migrator:
         `step.planned` lists those objects. A dry run of each reveals a refusal before anything has been changed.
         """
         for item in step.planned:
-            # The final PVC is the one that will replace the original under the same name.
-            is_final = item["metadata"]["name"] == self._request.name
+            replaces_original = item["metadata"]["name"] == self._request.name
             try:
                 self._client_for(item).create(item, dry_run=True)
             except CurveError as error:
                 # The original PVC still exists, and still counts towards the quotas, which `checks` has examined.
-                if not is_final or not (isinstance(error, AlreadyExists) or "exceeded quota" in error.what):
+                is_due_to_original = isinstance(error, AlreadyExists) or "exceeded quota" in error.what
+                if not (replaces_original and is_due_to_original):
                     raise type(error)(
                         f"cannot migrate the PVC, because a {item['kind']} could not be created: {error.what}",
                         todo="Nothing was changed. Remove the cause, and repeat the command",
@@ -252,17 +256,18 @@ class Migrator:
 
     def _pause_after(self, error: CurveError, succeeded: float) -> None:
         """Wait before a failed request is repeated, or raise its error if there has been no success for long."""
-        # A final error is one that is not retried. A missing permission is final until the record of a migration has
-        # been seen, because there is nothing to finish yet.
-        is_final = self._is_new_command and isinstance(error, PermissionDenied)
-        if is_final or time.monotonic() - succeeded > _RETRY_SECONDS:
+        # A missing permission is not retried before a migration has been recorded, because there is nothing to finish.
+        is_hopeless = self._is_new_command and isinstance(error, PermissionDenied)
+        if is_hopeless or time.monotonic() - succeeded > _RETRY_SECONDS:
             raise type(error)(f"{error.where}: {error.what}", todo=error.todo or HOW_TO_CONTINUE) from error
         self._report(f"retrying after an error: {error}")
         time.sleep(2.0)
 
     def _explain_cancelling(self, observed: Observed) -> str:
         found = find_migration(observed.labelled)
-        return f". {explain_cancelling(self._request, found[0])}" if found and not found[1].destination else ""
+        return (
+            f". {explain_cancelling(self._request, found.source)}" if found and not found.migration.destination else ""
+        )
 
     def _report(self, message: str) -> None:
         if message != self._last_report:

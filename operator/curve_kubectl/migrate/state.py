@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -114,14 +114,18 @@ class Migration(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self).decode()
 
 
-def find_migration(volumes: Sequence[PersistentVolume]) -> tuple[PersistentVolume, Migration] | None:
-    """Find a PVC's unfinished migration, which is recorded in an annotation of the source PersistentVolume.
+class RecordedMigration(NamedTuple):
+    """An unfinished migration, and the PersistentVolume whose annotation holds its record."""
 
-    Return that PersistentVolume and the record, or None if none of `volumes` has one.
-    """
+    source: PersistentVolume
+    migration: Migration
+
+
+def find_migration(volumes: Sequence[PersistentVolume]) -> RecordedMigration | None:
+    """Return a PVC's unfinished migration, or None if none of its `volumes` has the record of one."""
     for volume in volumes:
         if text := volume.metadata.annotations.get(MIGRATION_KEY):
-            return volume, msgspec.json.decode(text, type=Migration)
+            return RecordedMigration(volume, msgspec.json.decode(text, type=Migration))
     return None
 
 

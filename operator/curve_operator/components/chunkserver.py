@@ -15,7 +15,8 @@ from curve_kube.objects.meta import Manifest
 from curve_operator.api.cluster_spec import Device, Directory, Pool, Storage
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress
-from curve_operator.components.replica_server import PoolSpec, ReplicaServers
+from curve_operator.components.pool_creation import PoolSpec, plan_pool
+from curve_operator.components.replica_server import ReplicaServers
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
@@ -100,8 +101,13 @@ def _plan_pools(context: PlanContext, plan: Plan, daemons: ReplicaServers, *, md
         pools = pools[:1]
     hint = "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pools"
     found = [
-        daemons.plan_pool(
-            context, plan, context.layout.slots_in(pool.name), PoolSpec(pool, "PoolReady", hint), mds_serves=mds_serves
+        plan_pool(
+            context,
+            plan,
+            context.layout.slots_in(pool.name),
+            PoolSpec(pool, "PoolReady", hint),
+            component=daemons.component,
+            mds_serves=mds_serves,
         )
         for pool in pools
     ]

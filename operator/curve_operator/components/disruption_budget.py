@@ -104,33 +104,33 @@ def plan_budget(context: PlanContext, plan: Plan) -> None:
 def compute_budget(context: PlanContext) -> Budget:
     """Return how many daemons may be evicted now, and which ones are exempt from the limit."""
     known = match_daemon_ids(context.observed)
-    # Each item is one group of daemons that replicate among themselves: etcd, or a single pool.
-    components: list[_Availability] = []
-    for name in pinned_components(context.settings):
-        if name == "etcd":
-            components.append(_etcd(context))
-        else:
-            components += _replicas(context, name, known)
+    # A group is a set of daemons that replicate among themselves: etcd, or a single pool.
+    groups: list[_Availability] = []
+    for component in pinned_components(context.settings):
+        groups += [_etcd(context)] if component == "etcd" else _replicas(context, component, known)
     # Daemons that are down and hold no replicas can always be evicted.
-    exempt = {
-        name for component in components for name in component.down if component.domains[name] not in component.degraded
-    }
-    degraded_nodes = {domain.node for component in components for domain in component.degraded}
+    exempt = {name for group in groups for name in group.down if group.domains[name] not in group.degraded}
+    degraded_nodes = {domain.node for group in groups for domain in group.degraded}
     usable = {node.name for node in context.observed.nodes if node.ready and not node.unschedulable}
     # If all that is degraded is on one node, which is cordoned or down, the other daemons there may be evicted too.
     if len(degraded_nodes) == 1 and not degraded_nodes & usable:
-        for component in components:
-            # A pool that has lost nothing yet gives up its domain on that node.
-            leaving_domains = component.degraded or {
-                domain for domain in component.domains.values() if domain.node in degraded_nodes
-            }
-            # Only one failure domain may go. Two of them could hold two replicas of the same data.
-            if len(leaving_domains) == 1:
-                # While replicas elsewhere are unhealthy too, the running daemons of the domain are still needed.
-                candidates = component.domains if component.otherwise_healthy else component.down
-                exempt.update(name for name in candidates if component.domains[name] in leaving_domains)
-    is_healthy = not degraded_nodes and all(component.otherwise_healthy for component in components)
+        (leaving_node,) = degraded_nodes
+        for group in groups:
+            exempt |= _find_evictable(group, leaving_node)
+    is_healthy = not degraded_nodes and all(group.otherwise_healthy for group in groups)
     return Budget(max_unavailable=1 if is_healthy else 0, exempt=tuple(sorted(exempt)))
+
+
+def _find_evictable(group: _Availability, node: str) -> set[str]:
+    """Return the daemons that a group can spare on the node that is being drained."""
+    # A group that has lost nothing yet gives up its domain on that node.
+    leaving = group.degraded or {domain for domain in group.domains.values() if domain.node == node}
+    # Only one failure domain may go. Two of them could hold two replicas of the same data.
+    if len(leaving) != 1:
+        return set()
+    # While replicas elsewhere are unhealthy too, the running daemons of the domain are still needed.
+    candidates = group.domains if group.otherwise_healthy else group.down
+    return {name for name in candidates if group.domains[name] in leaving}
 
 
 def _down(context: PlanContext, daemons: Mapping[str, _Domain]) -> frozenset[str]:

@@ -15,9 +15,10 @@ from collections.abc import Mapping, Sequence
 from curve_kube.objects.pods import ContainerStatus, Pod
 from curve_kube.objects.workloads import PodDisruptionBudget
 from curve_operator import names
-from curve_operator.components import chunkserver, replica_server, snapshotclone
+from curve_operator.components import chunkserver, snapshotclone
 from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progress
 from curve_operator.components.local_rollout import START_TIMEOUT, is_running, plan_local_rollout
+from curve_operator.components.pool_creation import first_started
 from curve_operator.model.actions import ConditionUpdate, Delete, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
 from curve_operator.model.observed import pod_failure
@@ -124,7 +125,7 @@ def _report(context: PlanContext, plan: Plan, slots: Sequence[Slot], identities:
         if problem := _find_problem(context, slot, identity):
             problems.setdefault(slot.disk.pool, f"{slot.disk.path} on {slot.node}: {problem}")
             # A disk for which no ID in the MDS is known yet counts as new.
-            if not identity.id and context.now - replica_server.first_started(context, [slot]) < START_TIMEOUT:
+            if not identity.id and context.now - first_started(context, [slot]) < START_TIMEOUT:
                 plan.wait_for("the chunkservers of new local disks to start")
     total = len({slot.disk.pool for slot in slots})
     text = f"{total - len(problems)}/{total} local pools ready"

@@ -15,7 +15,8 @@ from curve_kube.objects.meta import Manifest
 from curve_operator.api.cluster_spec import Worker
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, server_sans
-from curve_operator.components.replica_server import PoolSpec, ReplicaServers
+from curve_operator.components.pool_creation import PoolSpec, plan_pool
+from curve_operator.components.replica_server import ReplicaServers
 from curve_operator.model.actions import CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings, StorageSettings, options_of
@@ -187,7 +188,11 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         "MetaPoolReady",
         "add nodes, list them in spec.metaserver.nodes, or reduce the replicas or zones in spec.metaserver.pool",
     )
-    plan.conditions.append(daemons.plan_pool(context, plan, layout.metaservers, pool, mds_serves=earlier["mds"].serves))
+    plan.conditions.append(
+        plan_pool(
+            context, plan, layout.metaservers, pool, component=daemons.component, mds_serves=earlier["mds"].serves
+        )
+    )
     return progress
 
 

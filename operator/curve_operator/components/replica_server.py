@@ -1,4 +1,4 @@
-"""What chunkservers and metaservers share: a StatefulSet for each disk, safe rolling restarts, and pools.
+"""What chunkservers and metaservers share: a StatefulSet for each disk, and safe rolling restarts.
 
 A slot is one disk with the daemon that should run on it. A copyset is a Raft group whose replicas are on disks in
 different failure domains, so only one domain is restarted at a time, and only while all copysets are healthy.
@@ -19,14 +19,13 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from curve_kube.objects.meta import Manifest
-from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model import daemon_config
-from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
+from curve_operator.model.actions import Plan
 from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
 from curve_operator.model.daemon_ids import match_daemon_ids
-from curve_operator.model.observed import ObservedCluster, component_of, is_local, parse_time, ready_since
+from curve_operator.model.observed import ObservedCluster, component_of, is_local, ready_since
 from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
@@ -37,11 +36,6 @@ CATCH_UP_DELAY = timedelta(seconds=15)
 """How long a rolling restart waits after a daemon has become ready before it restarts the next one.
 
 In that time the MDS notices any copysets that the restart has left unhealthy.
-"""
-REGISTRATION_TIMEOUT = timedelta(minutes=10)
-"""How long the operator waits for all disks of a new pool to register with the MDS.
-
-After that it creates the pool without the missing disks, if the others suffice.
 """
 _ON_CLAIM = {names.LABEL_ON_CLAIM: "true"}
 
@@ -206,7 +200,8 @@ class ReplicaServers:
         # these are therefore passed as `serving`, which restarts them one domain at a time.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
-        several = len({domains[name] for name in domains if not context.count_ready([name])}) > 1
+        unready_domains = {domain for name, domain in domains.items() if not context.count_ready([name])}
+        serving = {name for name in domains if (view := observed.view_of(name)) and view.serving}
         done = plan_rollout(
             plan,
             f"{self.component}(s)",
@@ -215,7 +210,7 @@ class ReplicaServers:
             gate=blocker or self._restart_blocker(observed, context.now),
             pods=observed.pods_of,
             unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
-            serving={name for name in domains if several and (view := observed.view_of(name)) and view.serving},
+            serving=serving if len(unready_domains) > 1 else (),
         )
         good = ready == len(slots) > 0
         report_readiness(plan, observed, self.condition, self.component, f"{self.component}s", ready, len(slots), good)
@@ -267,61 +262,6 @@ class ReplicaServers:
                 return f"{pod.name} has just become ready, and its copysets must catch up first"
         return ""
 
-    def plan_pool(
-        self, context: PlanContext, plan: Plan, slots: Sequence[Slot], desired: PoolSpec, *, mds_serves: bool
-    ) -> ConditionUpdate:
-        """Plan the creation of a pool once enough daemons have registered, and return its condition."""
-        mds = context.observed.mds
-        pool = desired.pool
-
-        def condition(ok: bool | None, reason: str, text: str) -> ConditionUpdate:
-            return ConditionUpdate(desired.condition, ok, reason, text)
-
-        if not mds_serves or not mds.known:
-            if mds_serves:
-                plan.wait_for(f"the MDS to respond: {mds.error}")
-            return condition(None, "NoMds", f"pool {pool.name}: {mds.error}")
-        present = mds.pool(pool.name)
-        if present is not None:
-            # The CRD's rules cannot see this if the pool was removed from the spec and added again.
-            if present.replicas != pool.replicas:
-                text = (
-                    f"pool {pool.name} exists with {present.replicas} replicas: remove it and its disks from spec, "
-                    "and add them again with that number"
-                )
-                return condition(False, "ReplicasDiffer", text)
-            healthy = present.copysets_healthy == present.copysets
-            text = f"pool {pool.name}: {present.copysets_healthy} of {present.copysets} copysets healthy"
-            return condition(True, "Healthy" if healthy else "CopysetsDegraded", text)
-        # The pool does not exist yet. It is created when all its disks have registered, or enough of them in time.
-        views = {slot.name: context.observed.view_of(slot.name) for slot in slots}
-        online = {name: view for name, view in views.items() if view is not None and view.online}
-        missing = [slot.name for slot in slots if slot.name not in online]
-        zones = {view.zone for view in online.values()}
-        enough = len(online) >= pool.replicas and len(zones) >= pool.zones
-        plural = f"{self.component}s"
-        if missing and not (enough and context.now - first_started(context, slots) > REGISTRATION_TIMEOUT):
-            text = f"pool {pool.name}: {len(online)} of {len(slots)} {plural} registered; missing {missing[0]}"
-            plan.wait_for(text)
-            return condition(False, f"WaitingFor{plural.capitalize()}", text)
-        if not enough:
-            text = (
-                f"pool {pool.name} needs {pool.replicas} {plural} in {pool.zones} zones, but there are {len(online)} "
-                f"in {len(zones)}: {desired.hint}"
-            )
-            plan.wait_for(text)
-            return condition(False, f"TooFew{plural.capitalize()}", text)
-        why = f"{len(online)} {plural} in {len(zones)} zones are registered"
-        plan.add(replace(pool, reason=why))
-        return condition(False, "Creating", f"pool {pool.name} is being created")
-
-
-def first_started(context: PlanContext, slots: Sequence[Slot]) -> datetime:
-    """Return when the first StatefulSet of these disks was created, or else when the cluster was."""
-    workloads = [each for slot in slots if (each := context.observed.get(StatefulSet, slot.name))]
-    times = [text for each in workloads if (text := each.metadata.creation_timestamp)]
-    return min(map(parse_time, times), default=context.observed.created)
-
 
 def _with_live_claim(context: PlanContext, slot: Slot) -> Slot:
     """Return the slot with the volume claim template of its StatefulSet, which Kubernetes does not allow to change."""
@@ -331,17 +271,3 @@ def _with_live_claim(context: PlanContext, slot: Slot) -> Slot:
     # The template is written back, so it is taken from the manifest, which has all its fields.
     template = context.observed.objects.manifest_of(live)["spec"]["volumeClaimTemplates"][0]
     return replace(slot, disk=replace(slot.disk, claim=dict(template["spec"])))
-
-
-@dataclass(frozen=True)
-class PoolSpec:
-    """A desired pool and how to report on it.
-
-    Attributes:
-        condition: The type of the pool's condition.
-        hint: The advice to give if there are too few daemons.
-    """
-
-    pool: CreatePool
-    condition: str
-    hint: str

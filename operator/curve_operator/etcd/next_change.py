@@ -96,9 +96,8 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
         return NextChange(waiting="; ".join(waits))
     # Scaling, moving and defragmenting are optional, so they wait until every member runs and none is restarting.
     workloads = [context.observed.get(StatefulSet, each.name) for each in voters]
-    if len(_responding_voters(context, membership)) < len(voters) or not all(
-        item and not is_restarting(item) for item in workloads
-    ):
+    is_any_restarting = any(item is None or is_restarting(item) for item in workloads)
+    if is_any_restarting or len(_responding_voters(context, membership)) < len(voters):
         return NextChange(waiting=f"all etcd members to run before scaling to {count}" if len(voters) != count else "")
     return _scale_or_move(context, membership) or _defragment(context, membership)
 
@@ -142,17 +141,12 @@ def _removal_blocker(context: EtcdContext, membership: MemberList, member: Membe
     if not member.votes:
         return ""
     # A majority of the voters that remain must respond. For example, removing one of three needs both others.
-    if (
-        2 * len(_responding_voters(context, membership, excluding=member)) <= len(membership.voters) - 1
-        or len(membership.voters) == 1
-    ):
+    remaining = len(membership.voters) - 1
+    if 2 * len(_responding_voters(context, membership, excluding=member)) <= remaining:
         return "the other members have a quorum without it"
     # No node could take a replacement, so the removal would gain nothing, and the member may still return.
-    if (
-        context.uses_host_paths
-        and not context.placement.usable
-        and len(membership.voters) <= context.settings.etcd.count
-    ):
+    needs_replacement = len(membership.voters) <= context.settings.etcd.count
+    if needs_replacement and context.uses_host_paths and not context.placement.usable:
         return "one of the cluster's nodes is ready and not cordoned"
     return ""
 
@@ -170,33 +164,40 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
             )
         return _add(context, membership, f"etcd has {len(voters)} of {count} members")
     if len(voters) > count:
-        # Remove the member without which the placement is best, and among equals the newest one.
-        def rank(member: Member) -> tuple[object, ...]:
-            rest = context.placement.cost([each.node for each in voters if each is not member])
-            return rest if context.uses_host_paths else (), -voters.index(member)
-
-        surplus = min(voters, key=rank)
-        # Every MDS must know at least one of the remaining members, so wait until the oldest of them has been in its
-        # configuration for long enough. An initial member has always been there.
-        removal_time = min(
-            each.voting_since + CONFIG_PROPAGATION_DELAY if each.voting_since else context.now
-            for each in voters
-            if each is not surplus
-        )
-        if removal_time > context.now:
-            return NextChange(
-                waiting=f"the MDS to learn of the new etcd members: "
-                f"{surplus.name} will be removed at {_format_time(removal_time)}"
-            )
-        return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
+        return _remove_surplus(context, membership)
     # If etcd started empty on the wrong nodes, the administrator must point it to its old data. Until then, do not move
     # the empty members onto the nodes that hold that data. Such an etcd shows as a cluster that has never had a pool,
     # or as a changed cluster ID.
     moves = context.uses_host_paths and observed.status.pool_created and not observed.cluster_id_mismatch
-    # A move only adds a member. The branch above then removes the one that is placed worst.
+    # A move only adds a member. `_remove_surplus` then removes the one that is placed worst.
     if moves and (node := context.placement.better_node(nodes, membership.shunned, context.now)):
         return _add(context, membership, f"moving an etcd member to {node}")
     return None
+
+
+def _remove_surplus(context: EtcdContext, membership: MemberList) -> NextChange:
+    """Remove the member without which the placement is best, and among equals the newest one."""
+    count = context.settings.etcd.count
+    voters = membership.voters
+
+    def rank(member: Member) -> tuple[object, ...]:
+        rest = context.placement.cost([each.node for each in voters if each is not member])
+        return rest if context.uses_host_paths else (), -voters.index(member)
+
+    surplus = min(voters, key=rank)
+    # Every MDS must know at least one of the remaining members, so wait until the oldest of them has been in its
+    # configuration for long enough. An initial member has always been there.
+    removal_time = min(
+        each.voting_since + CONFIG_PROPAGATION_DELAY if each.voting_since else context.now
+        for each in voters
+        if each is not surplus
+    )
+    if removal_time > context.now:
+        return NextChange(
+            waiting=f"the MDS to learn of the new etcd members: "
+            f"{surplus.name} will be removed at {_format_time(removal_time)}"
+        )
+    return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
 
 
 def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:

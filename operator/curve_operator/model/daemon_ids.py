@@ -43,14 +43,14 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     all_recorded = set(recorded_ids.values())
     running_names = {daemon_id: name for name, daemon_id in running.items()}
 
-    def missing(daemon_id: int) -> int:
+    def find_absent_id(daemon_id: int) -> int:
         """Return the ID of the disk that is really absent, for a daemon that last had `daemon_id`, or 0 if none is.
 
         Device names can change, so that disk may now run under another daemon's name. It has then displaced the disk of
         that daemon, and the search continues with the displaced one.
 
         Suppose that daemon A had ID 1 and B had ID 2. Disk 2 fails, and after a reboot disk 1 has its device name, so B
-        runs with ID 1 and A is down. `missing(1)` is then 2, which becomes the ID of A.
+        runs with ID 1 and A is down. `find_absent_id(1)` is then 2, which becomes the ID of A.
         """
         visited = set()
         while daemon_id in running_names and daemon_id not in visited:
@@ -64,10 +64,11 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
         # Only an ID that no daemon had before is a new disk. Disks that have swapped names do not replace anything.
         if name in running and running[name] not in all_recorded:
             replaces.append(recorded_ids.get(name, 0))
-        # `left` has the old IDs that still await retirement. An old disk may be running under another name, and must
-        # not be drained then. `missing` substitutes the disk that it displaced.
-        left = (each for each in map(missing, replaces) if each and each not in observed.mds.retired)
-        found[name] = DaemonIds(running.get(name) or missing(recorded_ids.get(name, 0)), tuple(dict.fromkeys(left)))
+        # An old disk may be running under another name. It must not be drained then, but the one that it displaced.
+        absent_ids = dict.fromkeys(map(find_absent_id, replaces))
+        unretired = tuple(each for each in absent_ids if each and each not in observed.mds.retired)
+        current_id = running.get(name) or find_absent_id(recorded_ids.get(name, 0))
+        found[name] = DaemonIds(id=current_id, replaces=unretired)
     return found
 
 
@@ -81,5 +82,5 @@ def _running(observed: ObservedCluster) -> dict[str, int]:
         name = pod.metadata.labels.get(names.LABEL_DAEMON)
         if name and is_up(pod) and (view := observed.view_of(name)) and view.serving:
             daemons.setdefault(view.id, set()).add(name)
-    # An ID that matches several pods is ambiguous, and is left out.
+    # An ID that matches several pods is ambiguous, and is unretired out.
     return {min(found): daemon_id for daemon_id, found in daemons.items() if len(found) == 1}

@@ -1,7 +1,7 @@
 """Planning logic that several components share. Functions take the observed state and add to a plan, without I/O.
 
 - `manifests` builds the desired Kubernetes objects, and `rollout` applies changes one failure domain at a time.
-- `scale_in` drains and removes disks.
+- `scale_in` drains and removes disks, unless `pool_shortage` finds that their pool needs them.
 - `zone_spread`, `mds_spread` and `metaserver_placement` put replicas and pods on separate nodes.
 
 A change to a rendered pod template restarts the pods of every existing cluster when the operator is upgraded.

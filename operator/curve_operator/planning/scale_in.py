@@ -22,8 +22,7 @@ Its data can move only to another disk of that node, and only while the disk its
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -36,13 +35,12 @@ from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids, status_
 from curve_operator.model.observed import (
     ChunkserverView,
     ObservedCluster,
-    PoolView,
     parse_time,
     ready_replicas,
 )
 from curve_operator.model.placement import ExistingDaemon, Slot
+from curve_operator.planning.pool_shortage import RemainingDisk, find_local_obstacle, find_shortage
 from curve_storage.model.pool_names import is_local_pool
-from curve_storage.units import format_size
 from curve_storage.untrusted import shell_word
 
 GRACE_PERIOD = timedelta(minutes=5)
@@ -50,8 +48,6 @@ GRACE_PERIOD = timedelta(minutes=5)
 
 It allows a typo to be reverted, or a re-registered node to get its labels.
 """
-MAX_UTILIZATION = 0.9
-"""The highest utilization that the remaining disks may have after a drain."""
 
 
 @dataclass(frozen=True)
@@ -77,22 +73,22 @@ def plan_scale_in(observed: ObservedCluster, disks: DiskSet, now: datetime, plan
     """Plan drains, their cancellation and daemon deletions. Return the removed daemons that must keep running."""
     blocker = mds_untrusted_reason(observed)
     if blocker:
-        kept = list(disks.removed)
-        plan.removal_messages |= {item.name: f"kept running: {blocker}" for item in kept}
+        running = list(disks.removed)
+        plan.removal_messages |= {item.name: f"kept running: {blocker}" for item in running}
         reason = "KeptRunning"
     else:
         planner = _ScaleInPlanner(observed, disks, now, plan)
         planner.plan_staying()
-        kept = [item for item in disks.removed if not planner.release(item)]
-        held = [item for item in kept if not planner.drain(item)]
-        reason = "KeptRunning" if held else "Draining"
+        running = [item for item in disks.removed if not planner.release(item)]
+        blocked = [item for item in running if not planner.drain(item)]
+        reason = "KeptRunning" if blocked else "Draining"
     if disks.removed:
         places: dict[str, list[str]] = {}
         for item in disks.removed:
             places.setdefault(plan.removal_messages[item.name], []).append(item.location)
         text = "; ".join(f"{names.abbreviate(where)}: {what}" for what, where in places.items())
         plan.conditions.append(ConditionUpdate(disks.condition, True, reason, f"removed from spec: {text}"))
-    return kept
+    return running
 
 
 def mds_untrusted_reason(observed: ObservedCluster) -> str:
@@ -107,19 +103,6 @@ def mds_untrusted_reason(observed: ObservedCluster) -> str:
     if not (mds.pools and status.pool_created and mds.cluster_id and mds.cluster_id == status.cluster_id):
         return "the cluster's pool must be created first"
     return ""
-
-
-def space_shortage(capacities: Mapping[str, int], pool: PoolView, zones: int) -> str:
-    """Return a message if these capacities, in bytes by zone, cannot hold the pool's data, otherwise "".
-
-    For example, 3 replicas of 100 GiB in 3 zones need 100 GiB in each. Zones of 1000, 1000 and 50 GiB contribute only
-    100 + 100 + 45 of the 300 GiB, so they do not suffice.
-    """
-    # Every other zone holds at least one replica, which limits how much of one zone's capacity can be used.
-    zone_limit = (pool.replicas - zones + 1) * pool.used
-    if sum(min(int(size * MAX_UTILIZATION), zone_limit) for size in capacities.values()) >= pool.replicas * pool.used:
-        return ""
-    return f"insufficient space for {pool.replicas} replicas of {format_size(pool.used)} in {zones} zones"
 
 
 class _ScaleInPlanner:
@@ -208,9 +191,9 @@ class _ScaleInPlanner:
             self._plan.removal_messages[item.name] = self._unknown_id_message()
             return False
         # The blockers only keep a drain from starting.
-        hold = "" if view.draining else self._drain_blocker(item, view)
-        if hold:
-            self._plan.removal_messages[item.name] = f"kept running: {hold}"
+        blocker = "" if view.draining else self._drain_blocker(item, view)
+        if blocker:
+            self._plan.removal_messages[item.name] = f"kept running: {blocker}"
             return False
         if item.is_local and self._is_obsolete(item.pool):
             deletion = DeletePool(item.pool, "it is empty, and its disks were removed from spec")
@@ -245,13 +228,14 @@ class _ScaleInPlanner:
         """Plan the next step in emptying a disk: start its drain, or retire it if it is offline and empty."""
         mds = self._observed.mds
         pool = mds.pool(view.pool)
-        # Whether every copyset that could use this disk has a leader. Only leaders report a copyset's members, so a
-        # leaderless one may be moving to this disk without the MDS knowing.
-        is_available = mds.copysets_available == mds.copysets or pool is None or pool.copysets_healthy == pool.copysets
+        # Only leaders report a copyset's members, so one without a leader may be moving to this disk unnoticed.
+        are_members_known = (
+            mds.copysets_available == mds.copysets or pool is None or pool.copysets_healthy == pool.copysets
+        )
         if not view.draining:
             self._own_drains[name].add(view.id)
             self._plan.add(SetAdminState(view.id, "draining", name, tuple(sorted(self._own_drains[name])), why))
-        elif not view.copysets and not view.online and is_available:
+        elif not view.copysets and not view.online and are_members_known:
             # The MDS retires a drained disk itself, unless the disk has failed. The operator does it in that case.
             self._plan.add(SetAdminState(view.id, "retired", name, None, f"{why}, and it is empty"))
 
@@ -259,88 +243,58 @@ class _ScaleInPlanner:
         """Return why the daemon's drain must not start, or "" if it may."""
         # A disk that is offline and empty contributes nothing, so only the grace period applies to it.
         if view.online or view.copysets:
-            # A shortage blocks every drain; see below. For a local disk it is reported before the other reasons.
-            if item.is_local and self._shortages[item.pool]:
-                return self._shortages[item.pool]
+            shortage = self._shortages[item.pool]
+            if item.is_local and shortage:
+                return shortage
             if view.online and view.missed_heartbeats:
                 return "the daemon has missed heartbeats, and will be drained when it recovers or is declared offline"
-            # A new disk on the same node that has not registered may be this very disk under another path.
-            new = [
-                slot
-                for slot in self._disks.slots
-                if (slot.node, slot.is_local) == (item.node, item.is_local) and not self._identity(slot.name).id
-            ]
-            if new and item.node:
-                return (
-                    f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
-                    f"restore the old name, or hand the disk over: kubectl delete sts,cm {shell_word(item.name)}"
-                )
-            # A misspelled node name looks like the removal of one node and the addition of one that does not exist. A
-            # missing node that still has a daemon did exist once, so its name is no such mistake.
-            used = {each.node for each in _all(self._disks)}
-            if missing := [node for node in self._disks.missing_nodes if node not in used]:
-                return f"spec names the node {missing[0]}, which does not exist: correct that first"
-            if self._shortages[item.pool]:
-                return self._shortages[item.pool]
-        since = self._recorded[item.name].removed_at if item.name in self._recorded else ""
-        if item.name not in self._disks.drain_immediately and (
-            not since or self._now - parse_time(since) < GRACE_PERIOD
-        ):
+            if reason := self._find_possible_typo(item) or shortage:
+                return reason
+        removed_at = self._recorded[item.name].removed_at if item.name in self._recorded else ""
+        is_grace_over = bool(removed_at) and self._now - parse_time(removed_at) >= GRACE_PERIOD
+        if is_grace_over or item.name in self._disks.drain_immediately:
+            return ""
+        return f"the drain starts {GRACE_PERIOD.seconds // 60} minutes after the removal, unless the disk is added back"
+
+    def _find_possible_typo(self, item: ExistingDaemon) -> str:
+        """Return why a disk's removal may only be a change of its path or of its node's name in the spec, or ""."""
+        # A new disk on the same node that has not registered may be this very disk under another path.
+        new = [
+            slot
+            for slot in self._disks.slots
+            if (slot.node, slot.is_local) == (item.node, item.is_local) and not self._identity(slot.name).id
+        ]
+        if new and item.node:
             return (
-                f"the drain starts {GRACE_PERIOD.seconds // 60} minutes after the removal, "
-                "unless the disk is added back"
+                f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
+                f"restore the old name, or hand the disk over: kubectl delete sts,cm {shell_word(item.name)}"
             )
+        # A misspelled node name looks like the removal of one node and the addition of one that does not exist. A
+        # missing node that still has a daemon did exist once, so its name is no such mistake.
+        used = {each.node for each in _all(self._disks)}
+        if missing := [node for node in self._disks.missing_nodes if node not in used]:
+            return f"spec names the node {missing[0]}, which does not exist: correct that first"
         return ""
 
     def _find_shortage(self, name: str) -> str:
         """Return why a pool's remaining disks cannot hold all replicas as safely as now, or "" if they can."""
         desired = next((each for each in self._disks.pools if each.name == name), None)
-        pool = self._observed.mds.pool(name)
-        if pool is None:
+        if (pool := self._observed.mds.pool(name)) is None:
             return ""
         if is_local_pool(name):
             if self._is_obsolete(name):
                 return ""
-            if any(view.pool == name and view.copysets and view.is_unavailable for view in self._views.values()):
-                return (
-                    f"a disk of the local pool {name} is down: bring it back, or give up the pool's {pool.volumes} "
-                    f"volume(s) with `curve pool abandon {shell_word(name)}`"
-                )
-            if desired is None:
-                return (
-                    f"the local pool {name} has {pool.volumes} volume(s): add the disk back, add another one on that "
-                    "node, or delete the volumes and their snapshots and empty the trash"
-                )
-        if desired is None:
-            return (
-                f"pool {name} is not in spec but still exists: add it back, or move its data elsewhere and run "
-                f"`curve pool delete {shell_word(name)}`"
-            )
-        hint = "add the disk back, or add other disks or nodes"
+            if obstacle := find_local_obstacle(pool, self._views.values(), is_desired=desired is not None):
+                return obstacle
         slots = [slot for slot in self._disks.slots if slot.disk.pool == name]
-        members: list[Slot | ExistingDaemon] = [*slots, *(item for item in self._disks.removed if item.pool == name)]
-        staying = [
-            (slot.node or slot.name, view)
+        remaining = [
+            RemainingDisk(slot.node or slot.name, view)
             for slot in slots
             if (view := self._views.get(self._identity(slot.name).id)) and view.accepts_replicas
         ]
-        capacity: Counter[str] = Counter()
-        for _, view in staying:
-            capacity[view.zone] += view.capacity
-        if len(staying) < pool.replicas or len(capacity) < desired.zones:
-            return (
-                f"pool {pool.name} needs {pool.replicas} disks in {desired.zones} zones, but only {len(staying)} in "
-                f"{len(capacity)} would remain: {hint}"
-            )
-        # Enough zones do not imply enough nodes: a pool with too few nodes spreads the disks of one node over several
-        # made-up zones. There must remain a node for each replica or, if there are fewer already, as many as now.
-        # A daemon on a PVC counts as a node of its own. Such daemons share a node only within one zone, so the check of
-        # the zones above covers them.
-        nodes = len({node for node, _ in staying})
-        if nodes < min(pool.replicas, len({each.node for each in members if self._identity(each.name).id})):
-            return f"{pool.replicas} replicas would share {nodes} node(s): {hint}"
-        shortage = space_shortage(capacity, pool, desired.zones)
-        return shortage and f"the other disks have {shortage}: {hint}"
+        members: list[Slot | ExistingDaemon] = [*slots, *(item for item in self._disks.removed if item.pool == name)]
+        nodes_now = len({each.node for each in members if self._identity(each.name).id})
+        return find_shortage(pool, desired, remaining, nodes_now=nodes_now)
 
     def _unknown_id_message(self) -> str:
         text = "kept running: the daemon's ID in the MDS is unknown"

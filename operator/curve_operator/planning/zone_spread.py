@@ -24,7 +24,8 @@ from curve_operator import names
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.observed import ChunkserverView, ObservedCluster
 from curve_operator.model.placement import ClusterLayout, Slot, SpreadProgress
-from curve_operator.planning.scale_in import mds_untrusted_reason, space_shortage
+from curve_operator.planning.pool_shortage import space_shortage
+from curve_operator.planning.scale_in import mds_untrusted_reason
 
 CONDITION = "ZonesSpread"
 MOVING = "Moving"

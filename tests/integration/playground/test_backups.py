@@ -29,7 +29,7 @@ from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
 from curve_storage.snapshotclone.api import service
 from curve_storage.snapshotclone.state.tasks import TargetVolume
-from curve_storage.snapshotclone.steps import task_run, uploader
+from curve_storage.snapshotclone.steps import packs, task_run
 from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.telemetry import metrics
 from curve_storage.units import GiB
@@ -275,7 +275,7 @@ async def test_backup_survives_that_another_cluster_deletes_its_parent(site: Sit
 async def test_backup_waits_for_a_faulty_store_and_resumes_where_it_was(
     site: Site, fault: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uploader, "PACK_BYTES", PIECE // 2)
+    monkeypatch.setattr(packs, "PACK_BYTES", PIECE // 2)
     content = await site.create("/db", image(0, 1, 2))
     uploads = []
     healed = False

@@ -31,7 +31,8 @@ from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
-from curve_storage.snapshotclone.steps import context, directory_reader, task_run, uploader
+from curve_storage.snapshotclone.steps import context, directory_reader, task_run
+from curve_storage.snapshotclone.steps import packs as pack_writing
 from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format
 from curve_storage.snapshotclone.store.directory_format import Extent, ItemEncoder
 from curve_storage.snapshotclone.tasks.supervisor import Supervisor
@@ -53,7 +54,7 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory_packer, "_PAGE_WEIGHT", 12_000)
     monkeypatch.setattr(directory_unpacker, "ITEMS_PER_PAGE", 4)
     monkeypatch.setattr(directory_reader, "OBJECT_SIZE", 40_000)
-    monkeypatch.setattr(uploader, "PACK_BYTES", 40_000)
+    monkeypatch.setattr(pack_writing, "PACK_BYTES", 40_000)
     monkeypatch.setattr(task_run, "SAVE_INTERVAL_SECONDS", 0.0)
 
 

@@ -36,6 +36,8 @@ from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.api.service import BackupsService
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import instant_restore
+from curve_storage.snapshotclone.steps.background_copy import BackgroundCopy
+from curve_storage.snapshotclone.steps.piece_restorer import PieceRestorer
 from curve_storage.snapshotclone.store.backup_reader import BackupReader, PageCache
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, Page, Piece
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -157,7 +159,7 @@ async def test_reads_are_served_before_the_background_copy(admin: Administrator)
     await admin.create("/v", "abcd")
     backup = await service.back_up("/v")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         await begin(service, backup)
         await admin.expect({"/new": "abcd"})
         volume = await admin.open("/new")
@@ -180,7 +182,7 @@ async def test_csi_driver_returns_a_volume_before_its_data_is_copied(admin: Admi
     assert [each.id for each in await service.manager.catalog.list_backups(name=name)] == [backup]
     content = csi.VolumeContentSource(snapshot={"snapshot_id": BACKUP_BY_UUID + backup})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         first, repeated = [
             await VolumeSources(backend).create(content, mds_pb2.CreateVolumeRequest(path="/new"), csi.CapacityRange())
             for _ in range(2)
@@ -229,7 +231,7 @@ async def test_damage_is_reported_at_once_and_until_it_is_repaired(admin: Admini
     objects = service.store.objects
     intact = {name: objects[name] for name in service.names("pack")}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         await begin(service, backup)
         objects |= {name: bytes(len(data)) for name, data in intact.items()}
         volume = await admin.open("/new")
@@ -255,7 +257,7 @@ async def test_restore_continues_in_the_trash_and_ends_with_a_purge(admin: Admin
 
     await admin.delete("/new")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         purged = await begin(service, backup)
         await admin.write("/new", "w..w")
         await admin.delete("/new")
@@ -305,11 +307,11 @@ async def test_restore_ends_again_without_its_backup_if_its_end_is_lost_with_etc
 @simulated
 async def test_late_requests_of_a_deposed_instance_change_nothing(admin: Administrator) -> None:
     service, _, task = await paused_restore(admin)
-    late = instant_restore.Restorer(service.runner.get_run(task.id))
+    late = PieceRestorer(service.runner.get_run(task.id))
 
     async def repeat_everything() -> None:
         for offset in OFFSETS:
-            await late._restore([offset // PIECE_BYTES])
+            await late.restore([offset // PIECE_BYTES])
 
     await admin.write("/new", "w...")
     service.store.away = False
@@ -344,7 +346,7 @@ async def test_one_garbled_reply_for_the_index_fails_no_read(admin: Administrato
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(service.store, "get", garble_once)
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         await service.runner.redirect((await describe(admin)).restore.task)
         service.store.away = False
         volume = await admin.open("/new")
@@ -395,7 +397,7 @@ async def test_volume_that_cannot_be_written_holds_up_no_reads_of_another(admin:
         await (asyncio.Event().wait() if writer.where == f"volume {stuck.volume_id}" else fill(writer, *arguments))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         patch.setattr(RestoreWriter, "_fill", fill_unless_full)
         stuck = await begin(service, backup, "/stuck")
         _ = await begin(service, backup)
@@ -426,7 +428,7 @@ async def test_no_piece_is_downloaded_twice(admin: Administrator) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(BackupReader, "read_pieces", count)
-        patch.setattr(instant_restore.Restorer, "_advance_to", advance_later)
+        patch.setattr(BackgroundCopy, "_advance_to", advance_later)
         task = await begin(service, backup)
         await admin.until("the copy has begun", lambda: downloads)
         for _ in range(2):
@@ -450,7 +452,7 @@ async def test_background_copy_gives_way_also_when_downloads_are_slow(admin: Adm
         return {}
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "_restore", restore_slowly)
+        patch.setattr(PieceRestorer, "restore", restore_slowly)
         task = await begin(service, backup)
         await admin.until("the copy has begun", lambda: copied)
         for number in range(12):
@@ -504,7 +506,7 @@ async def test_lazy_clone_of_a_backup_is_usable_at_once(admin: Administrator) ->
         )
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         task = (await service.rest("root", "Clone", Source=backup, Destination="/new", Lazy="true"))["UUID"]
         await admin.write("/new", "w...")
         await admin.expect({"/new": "wbcd"})
@@ -547,7 +549,7 @@ async def test_claim_gets_events_for_progress_stall_and_end(admin: Administrator
 
     await expect_after(10, "Warning CurveRestoreStalled: .* the store does not serve")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(instant_restore.Restorer, "copy_all", lambda *_: asyncio.Event().wait())
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
         await service.runner.redirect(task.id, done_bytes=task.total_bytes // 2)
         await expect_after(SILENCE_SECONDS + 5, "Normal CurveRestoring: .* 50% ")
     await service.runner.redirect(task.id, step="ended")

@@ -23,8 +23,9 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.state.tasks import TargetVolume
-from curve_storage.snapshotclone.steps import backup_steps, uploader
-from curve_storage.snapshotclone.steps.instant_restore import DAMAGE_RETRY_SECONDS, Losses, Restorer
+from curve_storage.snapshotclone.steps import backup_steps, packs, uploader
+from curve_storage.snapshotclone.steps.background_copy import DAMAGE_RETRY_SECONDS
+from curve_storage.snapshotclone.steps.piece_restorer import Losses, PieceRestorer
 from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format
 from curve_storage.snapshotclone.store.repository import checkpoint_name
 from curve_storage.units import BLOCK_SIZE, MiB
@@ -84,14 +85,16 @@ class Run:
         self._metadata: dict[str, bytes] = {}
 
     def run(self) -> Counter[str]:
-        restore = Restorer._restore
+        restore = PieceRestorer.restore
 
-        async def restore_when_allowed(restorer: Restorer, numbers: list[int], is_background: bool = False) -> Losses:
+        async def restore_when_allowed(
+            restorer: PieceRestorer, numbers: list[int], is_background: bool = False
+        ) -> Losses:
             while is_background and not self._may_copy:
                 await asyncio.sleep(0.5)
             return await restore(restorer, numbers, is_background=is_background)
 
-        with patch.object(Restorer, "_restore", restore_when_allowed):
+        with patch.object(PieceRestorer, "restore", restore_when_allowed):
             run_to_end(self.admin, self._patches())
         return self.counts
 
@@ -385,7 +388,7 @@ class FilesRun(Run):
 @pytest.fixture(autouse=True)
 def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each piece its own pack, and let damage last."""
-    monkeypatch.setattr(uploader, "PACK_BYTES", 1)
+    monkeypatch.setattr(packs, "PACK_BYTES", 1)
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0.1)
     monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1)
     monkeypatch.setattr(backup_steps, "_MAX_SAMPLED_PACKS", 1000)

@@ -25,7 +25,6 @@ ALLOWED = {
     "curve_storage/client/routing.py:_search": _REQUEST,
     "curve_storage/fs/client/meta/client.py:execute": _REQUEST,
     "curve_storage/fs/maintenance/garbage.py:_delete_from_store": _REQUEST,
-    "curve_storage/snapshotclone/steps/instant_restore.py:copy_all": _TASK_STEP,
     "curve_storage/snapshotclone/steps/volume_steps.py:flatten": _TASK_STEP,
     "curve_storage/snapshotclone/tasks/runner.py:_run": _TASK_STEP,
     "curve_storage/fs/client/read_cache/lease.py:run": _LEASE,

@@ -19,7 +19,7 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone.store import format, repository
+from curve_storage.snapshotclone.store import format, index_listing
 from curve_storage.snapshotclone.store.format import BackupHeader, Index
 from curve_storage.snapshotclone.tasks import catalog
 from curve_storage.snapshotclone.tasks.catalog import Catalog
@@ -155,7 +155,7 @@ async def test_lookup_in_a_large_store_does_not_wait_for_the_next_listing(monkey
         listed.clear()
         return names
 
-    monkeypatch.setattr(repository, "_LISTING_SECONDS_PER_PAGE", 1000)
+    monkeypatch.setattr(index_listing, "_LISTING_SECONDS_PER_PAGE", 1000)
     monkeypatch.setattr(service.repository, "_list", list_directory)
     listed.set()
     await service.repository.list_ids()

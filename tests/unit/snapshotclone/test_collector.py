@@ -11,7 +11,7 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
 from curve_storage.snapshotclone.maintenance import collector
 from curve_storage.snapshotclone.state.tasks import ENDED
-from curve_storage.snapshotclone.steps import backup_steps, uploader
+from curve_storage.snapshotclone.steps import backup_steps, packs
 from curve_storage.snapshotclone.store import repository
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
 from curve_storage.units import MiB
@@ -329,7 +329,7 @@ async def test_passes_are_a_day_of_running_time_apart_despite_restarts(monkeypat
 async def test_every_pack_is_verified_in_turn_and_damage_is_healed(
     limit: int, passes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uploader, "PACK_BYTES", 1)
+    monkeypatch.setattr(packs, "PACK_BYTES", 1)
     monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
     monkeypatch.setattr(collector, "MIN_VERIFICATION_PASSES", 3)
     service = Service(verified_bytes_per_day=limit)

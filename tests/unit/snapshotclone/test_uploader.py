@@ -15,6 +15,7 @@ from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, Corruption, DeadlineExceeded, Unavailable
 from curve_storage.snapshotclone.steps import backup_steps, context, uploader
+from curve_storage.snapshotclone.steps import packs as pack_writing
 from curve_storage.snapshotclone.store import format, repository
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Index
@@ -168,7 +169,7 @@ async def test_next_backup_finds_damage_and_heals_itself_and_older_backups(damag
 async def test_repeated_restore_of_a_damaged_backup_fails_without_downloading_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(uploader, "PACK_BYTES", 1)
+    monkeypatch.setattr(pack_writing, "PACK_BYTES", 1)
     service = Service()
     volume = Volume()
     volume.fill(*range(10), length=PIECE_BYTES)
@@ -257,7 +258,7 @@ async def test_overwritten_volume_does_not_keep_mostly_unused_packs(
     monkeypatch: pytest.MonkeyPatch, no_sample: None
 ) -> None:
     """Each round leaves one more piece alone, which would pin that round's whole pack."""
-    monkeypatch.setattr(uploader, "PACK_BYTES", 16 * BLOCK_SIZE)
+    monkeypatch.setattr(pack_writing, "PACK_BYTES", 16 * BLOCK_SIZE)
     service = Service()
     volume = Volume()
     for first in range(14):

@@ -40,12 +40,9 @@ def plan_volume(
         )
         return _store_not_ready("NoVolumes", text)
     if reported.error:
-        running = observed.get(Deployment, names.store_name(desired.name)) and observed.status.volume_id
-        return (
-            None
-            if running
-            else _store_not_ready("Starting", f"volume {path} cannot be checked until the cluster is reachable")
-        )
+        if observed.get(Deployment, names.store_name(desired.name)) and observed.status.volume_id:
+            return None
+        return _store_not_ready("Starting", f"volume {path} cannot be checked until the cluster is reachable")
     # Round up to whole GiB.
     size = -(-parse_size(desired.spec.object_server.size) // GiB) * GiB
     # Three volumes must be told apart:
@@ -95,11 +92,10 @@ def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
             f"volume {path} with the file system's data is gone. If a restore has found it (curve metadata status): "
             f"curve metadata adopt ID {shell_word(path)}; otherwise delete this resource"
         )
-    # `first` is an extra step for the administrator. It is empty unless another volume occupies the path.
-    first = f"rename the other volume at {path}, then " if observed.reported.volume else ""
+    is_path_occupied = observed.reported.volume is not None
+    first = f"rename the other volume at {path}, then " if is_path_occupied else ""
     if stray.trashed:
-        # If the path is occupied, the deleted volume is named by its ID instead.
-        which = stray.id if first else path
+        which = stray.id if is_path_occupied else path
         return (
             f"volume {path} with the file system's data was deleted. Before it is purged: "
             f"{first}curve volume recover {shell_word(which)}"

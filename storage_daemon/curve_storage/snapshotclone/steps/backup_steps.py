@@ -17,8 +17,9 @@ from contextlib import AsyncExitStack, suppress
 from msgspec.structs import replace
 
 from curve_storage.errors import Aborted, Corruption, CurveError, FailedPrecondition, NotFound, PermissionDenied
+from curve_storage.snapshotclone.steps.packs import choose_packs_to_retire
 from curve_storage.snapshotclone.steps.task_run import TaskRun
-from curve_storage.snapshotclone.steps.uploader import Uploader, choose_packs_to_retire
+from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Index
 from curve_storage.snapshotclone.store.repository import UNREADABLE, Repository

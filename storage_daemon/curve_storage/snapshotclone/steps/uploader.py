@@ -1,35 +1,25 @@
 """Turn the pages of a snapshot into a backup, and upload only the content that earlier backups lack.
 
-A source is read only where its identity has changed, and what was read is uploaded only where its hash has changed.
-The same code serves volumes and directories, which differ only in how they divide a snapshot into pages and pieces.
+A *piece* is a unit of content. A *page* is a group of pieces, and its *key* says where in the source it starts. The
+list of its pieces, its *listing*, is stored like a piece. Stored copies (*blobs*) are concatenated into *packs*. The
+*parent* is the earlier backup whose packs this one shares. A *checkpoint* records what has been uploaded so far, so
+that a later attempt can continue.
 
-A *piece* is a unit of content. A *page* is a group of pieces, whose list (its *listing*) is stored like a piece. Stored
-pieces are concatenated into objects called *packs*. Four values serve to recognize a piece or page:
+The source gives each page and piece an *identity*, which changes whenever its content may have changed. The *digest* is
+the SHA-256 of the content, which requires reading it. A backup stores a *hint* that an identity had a certain digest.
+Hints are found by a short *lookup* value, which can be derived from the identity or from the hint.
 
-    digest     The SHA-256 of its content, which requires reading it.
-    identity   Known at the source without reading. It changes whenever the content may have changed.
-    hint       Stored in a backup. It records that an identity had a certain digest.
-    lookup     The key by which a hint is found. `lookup_of` derives it from an identity, and `lookup_in` from a hint.
-
-The *parent* is the earlier backup whose packs this one shares. A *checkpoint* is an index of what has been uploaded so
-far, from which a later attempt continues. Work is avoided at three levels:
+Work is avoided at three levels:
 
 1. A page whose identity matches a stored hint is shared whole.
 2. In any other page, a piece whose identity matches a hint in a similar page is shared without being read.
 3. A piece that was read is shared if its digest is known. Only the remaining ones are uploaded.
-
-A page's *key* says where in the source it starts, and finds the matching page of the parent. A *blob* is one stored
-copy of a piece. A *series* consists of the backups of one source, and only those share packs.
-
-After an upload, `choose_packs_to_retire` may find packs of which the backup uses little. The caller then makes a
-*second pass* with another `Uploader`, for which the first result is the parent and those packs are `unusable`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-import itertools
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
@@ -41,38 +31,25 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.crypto.encryption import Cipher
 from curve_storage.crypto.keyring import KEY_BYTES
 from curve_storage.errors import Corruption
+from curve_storage.snapshotclone.steps.packs import PackWriter
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import (
-    Blob,
     Content,
     Index,
-    PackBuilder,
     Page,
     Piece,
     SourcePage,
     SourcePiece,
 )
-from curve_storage.telemetry import metrics
-from curve_storage.units import MiB
 
-PACK_BYTES = 16 * MiB
-"""A pack is uploaded once it has this size."""
 CHECKPOINT_SECONDS = 60.0
 """How often a backup records what it has uploaded, and lets a waiting backup take its turn."""
 _NEIGHBOUR_PAGES = {Content.VOLUME: 0, Content.FILE_METADATA: 2, Content.FILE_DATA: 16}
 """In how many of the parent's pages on each side to look for the pieces of a changed page. Files can move."""
-_MIN_USED_SHARE = 0.5
-"""A pack counts as mostly unused if the backup uses less than this share of it."""
-_REWRITTEN_SHARE = 0.01
-"""The share of its size that a backup may upload again to retire packs, on top of as much as its new data."""
-_TOLERATED_WASTE = 0.25
-"""The unused bytes in mostly unused packs, as a share of the used ones, that do not justify a second pass."""
 
 Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[list[bytes]]]
 """Returns the content of pieces of the source."""
-
-_uploaded = metrics.counter("curve_snapshotclone_uploaded_bytes_total", "Compressed data written to the backup target")
 
 
 class _Known(NamedTuple):
@@ -99,29 +76,6 @@ class _Neighbourhood:
         if not self._reach and key not in self._positions:
             return []
         return self._pages[max(0, self._position - self._reach) : self._position + self._reach + 1]
-
-
-def choose_packs_to_retire(index: Index) -> set[bytes]:
-    """Return the mostly unused packs that a new backup should give up, by uploading their remaining pieces again.
-
-    The collector deletes only whole packs, so without this a volume could keep many times its size. A backup uploads
-    no more for this purpose than its new data plus _REWRITTEN_SHARE of its size.
-    """
-    used = index.used_bytes()
-    header = index.header
-    used_share = {pack: size / index.packs[pack] for pack, size in used.items()}
-    mostly_unused = [pack for pack, share in used_share.items() if share < _MIN_USED_SHARE]
-    wasted_bytes = sum(index.packs[pack] - used[pack] for pack in mostly_unused)
-    if wasted_bytes <= _TOLERATED_WASTE * used.total():
-        return set()
-    retired = set()
-    budget = header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
-    # The least used packs free the most space for each byte that is uploaded.
-    for pack in sorted(mostly_unused, key=lambda pack: used_share[pack]):
-        if used[pack] <= budget:
-            budget -= used[pack]
-            retired.add(pack)
-    return retired
 
 
 def _batches_with_positions(
@@ -153,7 +107,8 @@ class Uploader:
         checkpoint: What earlier attempts have uploaded.
         unusable: The packs of those two that are damaged, missing or being retired. Their pieces are uploaded again.
         take_turn: Lets waiting backups upload, and returns when this one may go on. It follows periodic checkpoints.
-        stores_checkpoints: False in a second pass, whose checkpoints would replace the complete one of the first pass.
+        stores_checkpoints: False for a second pass over a finished upload, which moves pieces out of packs that are
+            being retired. Its checkpoints would replace the complete one of the first pass.
     """
 
     def __init__(
@@ -169,16 +124,15 @@ class Uploader:
         self._stores_checkpoints = stores_checkpoints
         self._run = run
         self._repository = run.context.repository
-        self._series = format.series_of(run.task.id)
         self._unusable = unusable
         self._take_turn = take_turn
         # Each attempt has an ID, which is part of the IDs of the packs that it writes.
-        self._attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
+        attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
         # Each attempt also has its own key. The index needs those of earlier attempts too, to share their packs.
-        keys = parent.keys | checkpoint.keys | {self._attempt: secrets.token_bytes(KEY_BYTES)}
+        keys = parent.keys | checkpoint.keys | {attempt: secrets.token_bytes(KEY_BYTES)}
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
-        # The header names a key only if the backup is encrypted.
-        self._cipher = Cipher(keys[self._attempt], encrypts=bool(checkpoint.header.key))
+        is_encrypted = bool(checkpoint.header.key)
+        self._packs = PackWriter(run, attempt, Cipher(keys[attempt], encrypts=is_encrypted), self._index.packs)
         self._earlier = {format.lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
         """The pages that may be shared whole, by the lookup value of their hint."""
         self._interrupted = [page for page in checkpoint.pages if not page.listing.hint]
@@ -192,10 +146,6 @@ class Uploader:
         Each checkpoint empties it, which limits its memory. A duplicate that is missed only costs space.
         """
         self._current: _PageInProgress | None = None
-        self._pack_numbers = itertools.count()
-        self._open: dict[tuple[bytes, int], PackBuilder] = {}
-        """The packs that are being filled, by their kind and by which copy of a piece they take."""
-        self._unsent: list[PackBuilder] = []
         self._checkpoint_due = run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
     async def add(self, source: SourcePage[Any], read: Read) -> None:
@@ -290,7 +240,7 @@ class Uploader:
                 async with self._run.within_limits(sum(each.size for each in sources)):
                     stored = await self._store(source.content, sources, await read(sources), known)
                     pieces.update(zip(batch, stored, strict=True))
-                await self._send()
+                await self._packs.send_full()
                 # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.
                 await self._run.advance(0)
 
@@ -299,7 +249,7 @@ class Uploader:
         await gather_or_cancel(work() for _ in range(self._run.context.config.parallel_chunks))
         self._current = None
         page = self._add_page(source, [pieces[position] for position in range(len(wanted))], is_complete=True)
-        await self._send()
+        await self._packs.send_full()
         return page
 
     async def _store(
@@ -313,7 +263,7 @@ class Uploader:
         def find(digest: bytes) -> Piece | None:
             """Return a stored piece with this content that can be shared. Zeros need no copy."""
             old = self._recent.get(digest) or known.by_digest.get(digest)
-            # The number of copies also decides the kind of pack (see `_add_blobs`), so equal content is shared only
+            # The number of copies also decides the kind of pack, so equal content is shared only
             # within one kind. In particular, metadata never relies on a single copy.
             if old is not None and len(old.blobs) in (0, copies) and self._can_share(old):
                 return old
@@ -325,7 +275,7 @@ class Uploader:
         for digest, data in new.items():
             # Another worker may have stored the same content during the compression.
             if not find(digest):
-                blobs = self._add_blobs(compressed[digest], copies) if digest in compressed else ()
+                blobs = self._packs.add_blobs(compressed[digest], copies) if digest in compressed else ()
                 self._recent[digest] = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=b"")
         pieces = []
         for each, digest in zip(batch, digests, strict=True):
@@ -339,45 +289,14 @@ class Uploader:
         data = format.encode_pieces(pieces)
         digest = hashlib.sha256(data).digest()
         hint = format.make_hint(source.identity, digest) if is_complete else b""
-        blobs = self._add_blobs(format.compress(data), copies=2)
+        blobs = self._packs.add_blobs(format.compress(data), copies=2)
         listing = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=hint)
         self._recent[digest] = listing
         return Page(source.content, source.key, sum(piece.size for piece in pieces), listing, format.uses_of(pieces))
 
-    def _add_blobs(self, compressed: bytes, copies: int) -> tuple[Blob, ...]:
-        """Add a piece to the open packs, and return the location of each copy.
-
-        Data has one copy, in a data pack. Listings and file metadata have two, in separate list packs, so that the loss
-        of one object cannot take both.
-        """
-        kind = format.DATA_PACK if copies == 1 else format.LIST_PACK
-        blobs = []
-        for copy in range(copies):
-            if (builder := self._open.get((kind, copy))) is None:
-                pack = kind + self._attempt + next(self._pack_numbers).to_bytes(4, "big")
-                builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
-            blobs.append(builder.add(compressed))
-            if len(builder.data) >= (PACK_BYTES if kind == format.DATA_PACK else PACK_BYTES // 4):
-                self._unsent.append(self._open.pop((kind, copy)))
-        return tuple(blobs)
-
-    async def _send(self) -> None:
-        """Upload the packs that are full. One that fails stays in the queue, because pieces already refer to it."""
-        while self._unsent:
-            builder = self._unsent.pop(0)
-            try:
-                await self._run.with_retries(self._repository.write_pack, self._series, builder.id, builder.data)
-            except BaseException:
-                self._unsent.append(builder)
-                raise
-            self._index.packs[builder.id] = len(builder.data)
-            _uploaded.inc(len(builder.data))
-
     async def _flush(self, pages: list[Page]) -> Index:
         """Upload all packs, even those that are not full, and return the index of these pages."""
-        self._unsent += self._open.values()
-        self._open = {}
-        await self._send()
+        await self._packs.send_all()
         return await asyncio.to_thread(self._describe, pages)
 
     def _describe(self, pages: list[Page]) -> Index:

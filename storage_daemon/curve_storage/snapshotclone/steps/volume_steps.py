@@ -189,17 +189,16 @@ def _group_adjacent(pieces: list[Piece], results: list[bytes | Corruption]) -> l
 
 async def fill_from_snapshot(run: TaskRun) -> None:
     """Write the data of the task's snapshot to the staged volume."""
-
-    async def move(index: int) -> None:
-        # `run.transfer` calls this for each chunk, after the block below has set `reader`, `chunks` and `volume`.
-        await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
-
     async with await run.open_snapshot() as reader:
         chunks = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
         sizes = {index: data_bytes(chunk) for index, chunk in chunks.items()}
         async with _open_staged(run) as volume:
+
+            async def copy_chunk(index: int) -> None:
+                await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
+
             remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
-            await run.transfer(remaining, sum(sizes.values()), move)
+            await run.transfer(remaining, sum(sizes.values()), copy_chunk)
 
 
 async def _write(volume: BlockVolume, offset: int, data: bytes) -> None:

@@ -32,12 +32,13 @@ from typing import Final, TypeVar
 
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.repeat import note_progress
-from curve_storage.aio.tasks import gather_or_cancel, ignore_exception
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound, PermissionDenied, Unavailable
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Blob, Index, Page, Piece, Role
+from curve_storage.snapshotclone.store.index_listing import IndexListing
 from curve_storage.snapshotclone.store.known_backups import KnownBackups, without_traceback
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import KiB
@@ -60,8 +61,6 @@ _DELETE_PAUSES: Final = (1.0, 4.0, 0.0)
 _PARALLEL_READS: Final = 8
 _MAX_GAP_BYTES: Final = 64 * KiB
 """Blobs of a pack that are at most this far apart are read with one request."""
-_LISTING_SECONDS_PER_PAGE: Final = 2.0
-"""For how long the list of backups is reused, for each full 1,000 of them. This bounds the rate of requests."""
 _USUAL_HEADER_BYTES: Final = 4 * KiB
 
 _damaged = metrics.counter(
@@ -108,13 +107,7 @@ class Repository:
         self._sealer = sealer or Sealer()
         self._prepared = False
         self.known = KnownBackups()
-        self._deleted_during_listing: set[str] = set()
-        self._listing: asyncio.Task[None] | None = None
-        self._listing_due = 0.0
-        """When the next listing is started. The last one is still used meanwhile, until `_listing_expires`."""
-        self._listing_expires = 0.0
-        self._has_large_listing = False
-        """Whether the last listing has succeeded and had at least one full page."""
+        self._listing = IndexListing(self.known, lambda: self._list("index"), self.has_index)
         self._probe_name = secrets.token_hex(8)
         self.where = store.where
 
@@ -136,7 +129,7 @@ class Repository:
         `series` limits them to the backups of one volume. `name` excludes those that are known to have another name.
         In a store with thousands of backups, changes by other processes take up to some minutes to appear.
         """
-        if listing := self._renew_listing():
+        if listing := self._listing.renew():
             await asyncio.shield(listing)
         return self.known.select(series, name)
 
@@ -146,54 +139,12 @@ class Repository:
         Such a listing takes longer than a diagnosis waits. For as long as the store answers, the result of the previous
         listing stands in, with the changes of this process. It is at most as old as the collector's last pass.
         """
-        if listing := self._renew_listing():
-            await (self.check_listing() if self._has_large_listing else asyncio.shield(listing))
-
-    def _renew_listing(self) -> asyncio.Task[None] | None:
-        """Start a listing if one is due, and return it if the previous one has expired.
-
-        A listing of all indexes takes one request for each 1,000 backups, so its result is reused:
-
-        - Until `_listing_due`, the cache is used as it is.
-        - Until `_listing_expires`, it is still used, while a new listing runs in the background.
-        - After that, the caller must wait for the new listing.
-
-        With fewer than 1,000 backups both periods are zero, so every call waits for a listing.
-        """
-        if (now := asyncio.get_running_loop().time()) < self._listing_due:
-            return None
-        if self._listing is None or self._listing.done():
-            if self._listing is None or self._listing.cancelled() or self._listing.exception():
-                self._has_large_listing = False
-            # It is a task, because a long listing must be able to finish although each of its callers gives up earlier.
-            self._listing = asyncio.create_task(self._list_indexes())
-            self._listing.add_done_callback(ignore_exception)
-        return self._listing if now >= self._listing_expires else None
+        if listing := self._listing.renew():
+            await (self.check_listing() if self._listing.is_large else asyncio.shield(listing))
 
     def expire_listing(self) -> None:
         """Make `list_ids` ask the store again, because another instance may have changed it."""
-        self._listing = None
-        self._listing_due = 0.0
-        self._listing_expires = 0.0
-
-    async def _list_indexes(self) -> None:
-        # The listing may still name a backup that this process deletes while it runs.
-        deleted: set[str] = set()
-        self._deleted_during_listing = deleted
-        listed = {name async for name in cooperatively(await self._list("index")) if format.is_id(name)}
-        # A listing can be wrong, so a known backup counts as deleted only when a request for it says so.
-        for backup_id in self.known.select() - listed:
-            if not await self.has_index(backup_id):
-                self.known.remove(backup_id)
-        async for backup_id in cooperatively(listed):
-            if backup_id not in deleted:
-                self.known.add(backup_id)
-        # In a busy store, the next listing ends before this one expires, so nobody waits for it.
-        now = asyncio.get_running_loop().time()
-        seconds = len(listed) // 1000 * _LISTING_SECONDS_PER_PAGE
-        self._listing_due = now + seconds
-        self._listing_expires = now + 2 * seconds
-        self._has_large_listing = seconds > 0
+        self._listing.expire()
 
     async def has_index(self, backup_id: str) -> bool:
         """Return whether a backup's index exists, even if it is damaged. This asks the store, not the cache."""
@@ -270,8 +221,7 @@ class Repository:
             except Unavailable as error:
                 cause = error.what
             if not await self.has_index(backup_id):
-                self._deleted_during_listing.add(backup_id)
-                self.known.remove(backup_id)
+                self._listing.note_deleted(backup_id)
                 return
             await asyncio.sleep(pause)
         raise PermissionDenied(

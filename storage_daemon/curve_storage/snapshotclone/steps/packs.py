@@ -1,0 +1,110 @@
+"""Collect the data of a backup into packs and upload them, and choose the old packs that it should stop using.
+
+A backup consists of *pieces* of content. A stored copy of a piece is a *blob*, and blobs are concatenated into objects
+called *packs*. A backup's *index* lists the packs that it uses, which include packs of earlier backups of its source.
+"""
+
+from __future__ import annotations
+
+import itertools
+
+from curve_storage.crypto.encryption import Cipher
+from curve_storage.snapshotclone.steps.task_run import TaskRun
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import (
+    Blob,
+    Index,
+    PackBuilder,
+)
+from curve_storage.telemetry import metrics
+from curve_storage.units import MiB
+
+PACK_BYTES = 16 * MiB
+"""A pack is uploaded once it has this size."""
+_MIN_USED_SHARE = 0.5
+"""A pack counts as mostly unused if the backup uses less than this share of it."""
+_REWRITTEN_SHARE = 0.01
+"""The share of its size that a backup may upload again to retire packs, on top of as much as its new data."""
+_TOLERATED_WASTE = 0.25
+"""The unused bytes in mostly unused packs, as a share of the used ones, that do not justify a second pass."""
+
+_uploaded = metrics.counter("curve_snapshotclone_uploaded_bytes_total", "Compressed data written to the backup target")
+
+
+class PackWriter:
+    """The packs that one attempt of a backup is filling and uploading.
+
+    Args:
+        attempt: The ID of the attempt, which is part of the IDs of its packs.
+        sizes: The index's table of packs. Each pack is added to it, with its size, once it is stored.
+    """
+
+    def __init__(self, run: TaskRun, attempt: bytes, cipher: Cipher, sizes: dict[bytes, int]) -> None:
+        self._run = run
+        self._repository = run.context.repository
+        self._series = format.series_of(run.task.id)
+        self._attempt = attempt
+        self._cipher = cipher
+        self._sizes = sizes
+        self._pack_numbers = itertools.count()
+        self._open: dict[tuple[bytes, int], PackBuilder] = {}
+        """The packs that are being filled, by their kind and by which copy of a piece they take."""
+        self._unsent: list[PackBuilder] = []
+
+    def add_blobs(self, compressed: bytes, copies: int) -> tuple[Blob, ...]:
+        """Add a piece to the open packs, and return the location of each copy.
+
+        Data has one copy, in a data pack. Lists of pieces and file metadata have two, in separate list packs, so that
+        the loss of one object cannot take both.
+        """
+        kind = format.DATA_PACK if copies == 1 else format.LIST_PACK
+        blobs = []
+        for copy in range(copies):
+            if (builder := self._open.get((kind, copy))) is None:
+                pack = kind + self._attempt + next(self._pack_numbers).to_bytes(4, "big")
+                builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
+            blobs.append(builder.add(compressed))
+            if len(builder.data) >= (PACK_BYTES if kind == format.DATA_PACK else PACK_BYTES // 4):
+                self._unsent.append(self._open.pop((kind, copy)))
+        return tuple(blobs)
+
+    async def send_full(self) -> None:
+        """Upload the packs that are full. One that fails stays in the queue, because pieces already refer to it."""
+        while self._unsent:
+            builder = self._unsent.pop(0)
+            try:
+                await self._run.with_retries(self._repository.write_pack, self._series, builder.id, builder.data)
+            except BaseException:
+                self._unsent.append(builder)
+                raise
+            self._sizes[builder.id] = len(builder.data)
+            _uploaded.inc(len(builder.data))
+
+    async def send_all(self) -> None:
+        """Upload all packs, even those that are not full."""
+        self._unsent += self._open.values()
+        self._open = {}
+        await self.send_full()
+
+
+def choose_packs_to_retire(index: Index) -> set[bytes]:
+    """Return the mostly unused packs that a new backup should give up, by uploading their remaining pieces again.
+
+    The collector deletes only whole packs, so without this a volume could keep many times its size. A backup uploads
+    no more for this purpose than its new data plus _REWRITTEN_SHARE of its size.
+    """
+    used = index.used_bytes()
+    header = index.header
+    used_share = {pack: size / index.packs[pack] for pack, size in used.items()}
+    mostly_unused = [pack for pack, share in used_share.items() if share < _MIN_USED_SHARE]
+    wasted_bytes = sum(index.packs[pack] - used[pack] for pack in mostly_unused)
+    if wasted_bytes <= _TOLERATED_WASTE * used.total():
+        return set()
+    retired = set()
+    bytes_allowed = header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
+    # The least used packs free the most space for each byte that is uploaded.
+    for pack in sorted(mostly_unused, key=lambda pack: used_share[pack]):
+        if used[pack] <= bytes_allowed:
+            bytes_allowed -= used[pack]
+            retired.add(pack)
+    return retired

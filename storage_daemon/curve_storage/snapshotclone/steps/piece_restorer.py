@@ -1,0 +1,195 @@
+"""Copy pieces of a backup into the volume of an instant restore, which is already in use.
+
+A backup stores a volume as *pieces* of PIECE_BYTES, which are numbered by their offset. *Pages* list the pieces, and
+the backup's *index* lists the pages.
+
+A block of the volume is *unrestored* until it is first written. A *fill* is a write that changes only unrestored
+blocks, so it never overwrites the application's data, and may be repeated or arrive late. A piece is *lost* if the
+backup has no intact copy of it. It stays unrestored, unless the user has requested a *partial* restore, which fills it
+with zeros.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.restore_writer import RestoreWriter
+from curve_storage.errors import (
+    Corruption,
+    NotFound,
+    Unavailable,
+)
+from curve_storage.snapshotclone.state.tasks import TaskError
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
+from curve_storage.snapshotclone.steps.task_run import TaskRun
+from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
+from curve_storage.snapshotclone.store.backup_reader import BackupReader
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
+from curve_storage.units import CHUNK_SIZE
+from curve_storage.untrusted import shell_word
+
+PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
+PIECES_PER_PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
+
+Losses = dict[int, Corruption]
+"""The error for each piece that is lost, by its number."""
+
+
+@dataclass(frozen=True)
+class _OpenBackup:
+    """The backup that is being restored.
+
+    Attributes:
+        reader: Reads it. If the user has accepted the loss of the whole backup, this is the error instead.
+        pages: Its pages by key.
+    """
+
+    reader: BackupReader | Corruption
+    pages: dict[int, Page]
+
+
+class PieceRestorer:
+    """Copies pieces of a backup into the unrestored blocks of a volume.
+
+    Attributes:
+        damage: The error for data that was found to be lost, while the restore continues with the rest.
+    """
+
+    def __init__(self, run: TaskRun) -> None:
+        self.damage: TaskError | None = None
+        self.writer = RestoreWriter(run.context.cluster, run.task.volume_id, IO_TIMEOUT_SECONDS)
+        # The piece to which `damage` refers. Restoring it after all clears the error.
+        self._damaged_piece = -1
+        self._run = run
+        self._context = run.context
+        self._opened: _OpenBackup | None = None
+        self._opening = asyncio.Lock()
+
+    async def get_pages(self) -> Mapping[int, Page]:
+        """Return the backup's pages by their *key*, which is their offset divided by VOLUME_PAGE_BYTES."""
+        return (await self._open()).pages
+
+    def forget_damage(self) -> None:
+        """Open the backup again for the next piece. That also finds copies of lost pieces in backups made since."""
+        self._opened = None
+        self.damage = None
+
+    async def _open(self) -> _OpenBackup:
+        """Return the backup, whose index is read only once."""
+        context = self._context
+        task = self._run.task
+        async with self._opening:
+            if self._opened is None:
+                try:
+                    reader = await BackupReader.open(context.repository, task.source.id, context.pages)
+                    self._opened = _OpenBackup(reader, {page.key: page for page in reader.index.pages})
+                except (NotFound, Corruption) as error:
+                    where = f"{context.repository.where}/index/{task.source.id}"
+                    # The user has accepted the loss of the whole backup, so all that is still unrestored becomes zeros.
+                    if task.without_index:
+                        self._opened = _OpenBackup(Corruption(error.what, where=where), pages={})
+                    elif isinstance(error, Corruption):
+                        raise self.loss_error(error) from error
+                    else:
+                        # Reads wait instead of failing, because the service may only have been given the wrong store.
+                        raise Unavailable(
+                            f"the backup is missing: {where}",
+                            where=task.target.path,
+                            todo=f"Check the backup target and put the backup back, or {self._advise_partial()}",
+                        ) from error
+            return self._opened
+
+    async def restore(self, numbers: list[int], *, is_background: bool = False) -> Losses:
+        """Restore pieces of one chunk, given in ascending order. In a partial restore, lost ones become zeros."""
+        backup = await self._open()
+        reader = backup.reader
+        if isinstance(reader, Corruption):
+            return await self._store(numbers, dict.fromkeys(numbers, reader))
+        page = backup.pages.get(numbers[0] // PIECES_PER_PAGE)
+        if page is None:
+            # The backup has no data here, so the pieces are zeros.
+            return await self._store(numbers, {})
+        try:
+            # `blobs` are the stored copies of a piece. One that has none consists of zeros.
+            pieces = [each for each in await reader.list_pieces(page) if each.blobs and each.number in numbers]
+        except Corruption as error:
+            return await self._store(numbers, dict.fromkeys(numbers, error))
+
+        async def download() -> Losses:
+            contents = await reader.read_pieces(page, pieces)
+            return await self._store(numbers, dict(zip((each.number for each in pieces), contents, strict=True)))
+
+        # The rate limit applies neither to a read that is waiting nor to zeros, which need no download.
+        if not is_background or not pieces:
+            return await download()
+        async with self._run.within_limits(sum(each.size for each in pieces)):
+            return await download()
+
+    async def _store(self, numbers: list[int], contents: dict[int, bytes | Corruption]) -> Losses:
+        """Fill the pieces with their contents, or with zeros if they have none. Return those that stay unrestored."""
+        losses = {number: each for number, each in contents.items() if isinstance(each, Corruption)}
+        if losses and self._run.task.partial:
+            await self._accept_losses(losses)
+            losses = {}
+        if losses:
+            self._damaged_piece = min(losses)
+            self.damage = TaskError.of(self.loss_error(losses[self._damaged_piece]))
+        elif self._damaged_piece in numbers:
+            self.damage = None
+        for adjacent in _find_ranges([number for number in numbers if number not in losses]):
+            await self._fill(adjacent, contents)
+        return losses
+
+    async def _accept_losses(self, losses: Losses) -> None:
+        """List lost pieces in the task. This comes first, because their zeros cannot be told from data afterwards."""
+        numbers_by_object: dict[str, list[int]] = {}
+        for number, error in losses.items():
+            numbers_by_object.setdefault(error.where, []).append(number)
+        for where, numbers in numbers_by_object.items():
+            for lost in _find_ranges(numbers):
+                self._run.report_problem(f"bytes {lost.start * PIECE_BYTES} to {lost.stop * PIECE_BYTES - 1}: {where}")
+        await self._run.save()
+
+    async def _fill(self, numbers: range, contents: Mapping[int, bytes | Corruption]) -> None:
+        """Fill adjacent pieces of the volume. A piece that is lost or not in `contents` becomes zeros."""
+        parts = []
+        for number in numbers:
+            content = contents.get(number)
+            parts.append(content if isinstance(content, bytes) else b"")
+        data = b"".join(part.ljust(PIECE_BYTES, b"\0") for part in parts) if any(parts) else b""
+        offset = numbers.start * PIECE_BYTES
+        length = len(numbers) * PIECE_BYTES
+        ranges = list(nonzero_ranges(data))
+        await gather_or_cancel(self.writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges)
+        # A fill leaves restored blocks alone, so one request for the whole range zeroes just the gaps. It must come
+        # after the data, which could no longer be written afterwards.
+        if ranges != [(0, length)]:
+            await self.writer.fill_zeros(offset, length)
+
+    def loss_error(self, cause: Corruption) -> Corruption:
+        return Corruption(
+            f"part of the volume cannot be read, because its backup is damaged: {cause.where}: {cause.what}",
+            where=self._run.task.target.path,
+            todo=f"Repair that object, or {self._advise_partial()}",
+        )
+
+    def _advise_partial(self) -> str:
+        task = self._run.task
+        return (
+            f"accept zeros for what is lost: curve backup restore {shell_word(task.source.id)} "
+            f"{shell_word(task.target.path)} --partial"
+        )
+
+
+def _find_ranges(numbers: Sequence[int]) -> list[range]:
+    """Return the ranges of consecutive values in an ascending list."""
+    ranges: list[range] = []
+    for number in numbers:
+        if ranges and ranges[-1].stop == number:
+            ranges[-1] = range(ranges[-1].start, number + 1)
+        else:
+            ranges.append(range(number, number + 1))
+    return ranges
