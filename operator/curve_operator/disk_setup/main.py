@@ -76,6 +76,10 @@ class Owner:
     cluster_id: str = ""
     served: bool = False
 
+    def is_named_by(self, marker: Mapping[str, str]) -> bool:
+        """Return whether a marker file names this CurveCluster, or an earlier one of the same name."""
+        return marker["cluster"] == self.uid or (bool(self.name) and marker.get("name") == self.name)
+
     def marker(self) -> bytes:
         return json.dumps({"cluster": self.uid, **({"name": self.name} if self.name else {})}).encode()
 
@@ -420,9 +424,7 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
                 f"({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
                 "and was not modified. Name an empty directory in spec.storage"
             )
-    elif not our_data and not any(
-        item["cluster"] == owner.uid or (owner.name and item.get("name") == owner.name) for item in present
-    ):
+    elif not our_data and not any(map(owner.is_named_by, present)):
         other_cluster = present[0].get("name") or f"with the uid {present[0]['cluster']}"
         raise DiskSetupError(
             f"{what} on {node_name()} belongs to another CurveCluster, {other_cluster}, and was not modified. "

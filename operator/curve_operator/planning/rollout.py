@@ -8,6 +8,7 @@ other fields differ, nothing restarts, and the manifest is applied at once.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from typing import NamedTuple
 
 from curve_kube.objects.catalog import kind_of
 from curve_kube.objects.meta import Manifest
@@ -71,68 +72,77 @@ def plan_rollout(
     Returns:
         True if every workload is up to date and ready.
     """
-    # `changed` collects the workloads that need a restart, and `busy` those that are being created or are not ready.
-    changed: list[tuple[Manifest, Workload]] = []
+    # These are the names of the workloads that are being created or are not ready.
     busy: list[str] = []
-    done = True
+    outdated: list[_Outdated] = []
+    is_any_missing = False
     for manifest in desired:
         name = manifest["metadata"]["name"]
         present = live.get(kind_of(manifest), name)
         if not isinstance(present, Workload):
-            done = False
+            is_any_missing = True
             if creation_blocker:
                 plan.wait_for(creation_blocker)
             else:
                 plan.add(Apply(manifest, f"{name} does not exist yet"))
                 busy.append(name)
-            continue
-        if not has_same_template(present, manifest):
-            changed.append((manifest, present))
-            continue
-        field = first_difference(manifest, live.manifest_of(present))
-        if field:
-            plan.add(Apply(manifest, f"{name}: {field} differs from the desired state"))
-        if not is_rolled_out(present):
-            plan.updating |= is_restarting(present)
-            done = False
-            busy.append(name)
-            for pod in pods(name):
-                if is_stuck_on_old_revision(pod, present) and not unknown_state(name):
-                    why = f"{pod.name} is not ready and has an outdated pod template"
-                    plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
-    if not changed:
-        return done
+        elif not has_same_template(present, manifest):
+            outdated.append(_Outdated(name, manifest, is_ready=ready_replicas(present) > 0))
+        else:
+            if field := first_difference(manifest, live.manifest_of(present)):
+                plan.add(Apply(manifest, f"{name}: {field} differs from the desired state"))
+            if not is_rolled_out(present):
+                plan.updating |= is_restarting(present)
+                busy.append(name)
+                if not unknown_state(name):
+                    _delete_stuck_pods(plan, present, pods(name))
+    if not outdated:
+        return not is_any_missing and not busy
     plan.updating = True
+
     # First update the workloads that are really down, which costs no availability.
-    unready = [(manifest, present) for manifest, present in changed if ready_replicas(present) == 0]
-    for manifest, present in unready:
-        name = manifest["metadata"]["name"]
-        why = unknown_state(name)
+    running = []
+    for each in outdated:
+        doubt = "" if each.is_ready else unknown_state(each.name)
         # While it is unknown whether one daemon runs, no healthy one is restarted either.
-        gate = why or gate
-        # A workload is not down if its state is unknown or it is in `serving`. There is also a doubtful case:
-        # Kubernetes can leave a pod unready after its node recovers, although its containers are ready (`runs`).
-        # Nothing reports that it serves, so it does not wait for `gate`. But it may be serving, so it is updated only
-        # while no other workload is busy.
-        runs = any(map(containers_ready, pods(name)))
-        if not why and name not in serving and not (runs and busy):
-            plan.add(Apply(manifest, f"{name} is not running, so it is updated immediately"))
-            changed.remove((manifest, present))
-            busy.append(name)
-    if not changed:
-        return False
-    # The others are running. Restart one failure domain of them, if no workload is busy and the gate is open.
-    left = f"{len(changed)} {component} to restart with new settings"
-    if busy:
-        plan.wait_for(f"{left}: {busy[0]} must be ready first")
-    elif gate:
-        plan.wait_for(f"{left}: {gate}")
-    else:
-        domain = _failure_domain(changed[0][0])
-        for manifest, _ in changed:
-            if _failure_domain(manifest) == domain:
-                plan.add(Apply(manifest, f"restarting {manifest['metadata']['name']} with new settings"))
+        gate = doubt or gate
+        # Kubernetes can leave a pod unready after its node recovers, although its containers are ready. It may be
+        # serving, so it counts as running while any other workload is busy.
+        may_be_serving = bool(busy) and any(map(containers_ready, pods(each.name)))
+        if each.is_ready or doubt or each.name in serving or may_be_serving:
+            running.append(each)
+        else:
+            plan.add(Apply(each.manifest, f"{each.name} is not running, so it is updated immediately"))
+            busy.append(each.name)
+    if running:
+        _restart_one_domain(plan, component, running, blocker=f"{busy[0]} must be ready first" if busy else gate)
     return False
+
+
+class _Outdated(NamedTuple):
+    """A workload whose pods must restart, and its desired manifest."""
+
+    name: str
+    manifest: Manifest
+    is_ready: bool
+
+
+def _delete_stuck_pods(plan: Plan, workload: Workload, pods: Sequence[Pod]) -> None:
+    for pod in pods:
+        if is_stuck_on_old_revision(pod, workload):
+            why = f"{pod.name} is not ready and has an outdated pod template"
+            plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
+
+
+def _restart_one_domain(plan: Plan, component: str, running: Sequence[_Outdated], *, blocker: str) -> None:
+    """Restart the workloads in the failure domain of the first one, unless there is a `blocker`."""
+    if blocker:
+        plan.wait_for(f"{len(running)} {component} to restart with new settings: {blocker}")
+        return
+    domain = _failure_domain(running[0].manifest)
+    for each in running:
+        if _failure_domain(each.manifest) == domain:
+            plan.add(Apply(each.manifest, f"restarting {each.name} with new settings"))
 
 
 def has_same_template(live: Workload, desired: Manifest) -> bool:

@@ -57,30 +57,35 @@ def advance_spread(
         left = _FROZEN if frozen else _remaining_work(observed, simulated, desired)
         if left:
             return tuple(slots), SpreadProgress(MOVING, f"pool {desired.name}: {left}")
-        return tuple(
-            replace(s, zone=s.target_zone, server=s.node, target_zone="") if s.target_zone else s for s in slots
-        ), None
+        return tuple(map(_finish_move, slots)), None
     # The move starts only if each disk then has a real zone, and there are enough different ones.
-    after = [
-        replace(s, target_zone=s.target_zone or own_zones.get(s.node, "")) if s.has_simulated_zone else s for s in slots
-    ]
-    if (
-        any(slot.has_simulated_zone and not slot.target_zone for slot in after)
-        or len({s.reported_domain[0] for s in after}) < desired.zones
-    ):
+    after = [_begin_move(slot, own_zones) for slot in slots]
+    lacks_real_zone = any(slot.has_simulated_zone and not slot.target_zone for slot in after)
+    zones_after = {zone for zone, _server in (slot.reported_domain for slot in after)}
+    if lacks_real_zone or len(zones_after) < desired.zones:
         nodes = len({slot.node for slot in slots})
         return tuple(slots), SpreadProgress(
             TOO_FEW, f"pool {desired.name} has {nodes} node(s) for {desired.zones} zones"
         )
-    hold = SpreadProgress(WAITING, _FROZEN) if frozen else _start_blocker(observed, after, desired)
-    if hold:
+    blocker = SpreadProgress(WAITING, _FROZEN) if frozen else _start_blocker(observed, after, desired)
+    if blocker:
         shared = names.abbreviate(sorted({slot.node for slot in without_target}))
         return tuple(slots), SpreadProgress(
-            hold.reason, f"pool {desired.name} may have several replicas on {shared}: {hold.text}"
+            blocker.reason, f"pool {desired.name} may have several replicas on {shared}: {blocker.text}"
         )
     return tuple(after), SpreadProgress(
         MOVING, f"pool {desired.name}: {len(simulated)} disk(s) are restarting in their node's zone"
     )
+
+
+def _begin_move(slot: Slot, own_zones: Mapping[str, str]) -> Slot:
+    if not slot.has_simulated_zone:
+        return slot
+    return replace(slot, target_zone=slot.target_zone or own_zones.get(slot.node, ""))
+
+
+def _finish_move(slot: Slot) -> Slot:
+    return replace(slot, zone=slot.target_zone, server=slot.node, target_zone="") if slot.target_zone else slot
 
 
 def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: CreatePool) -> SpreadProgress | None:
