@@ -112,7 +112,7 @@ async def fill(run: TaskRun) -> None:
         run.fetch = None
         await tasks.cancel_and_wait()
         await fetcher.close()
-        await restorer.writer.close()
+        await restorer.close()
 
 
 def _describe_progress(run: TaskRun, restorer: PieceRestorer, *, is_copied: bool) -> pb.RestoreReport:

@@ -68,6 +68,9 @@ class PieceRestorer:
         self._opened: _OpenBackup | None = None
         self._opening = asyncio.Lock()
 
+    async def close(self) -> None:
+        await self.writer.close()
+
     async def get_pages(self) -> Mapping[int, Page]:
         """Return the backup's pages by their *key*, which is their offset divided by VOLUME_PAGE_BYTES."""
         return (await self._open()).pages
