@@ -37,6 +37,7 @@ NOT_FROZEN = (
     "curve_storage.diagnosis.render.",
     "curve_storage.diagnosis.replications.",
     "curve_storage.diagnosis.report.",
+    "curve_storage.diagnosis.restore_points.",
     "curve_storage.playground.",
     "curve_kubectl.status.",
     # These only validate what others have written. KubernetesNames and KubernetesRecords have samples of that.

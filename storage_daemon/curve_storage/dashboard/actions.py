@@ -21,7 +21,7 @@ from curve_storage.dashboard.pages import find_impact
 from curve_storage.dashboard.rendering import format_duration
 from curve_storage.dashboard.view import View
 from curve_storage.diagnosis.model import BLOCK, NO_BACKUP_STORE, ClusterState, Volume
-from curve_storage.diagnosis.protection import list_restore_points
+from curve_storage.diagnosis.restore_points import list_restore_points
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.units import GiB, format_quantity, format_size, parse_size
 

@@ -24,9 +24,10 @@ from curve_storage.dashboard.monitor import CHARTED
 from curve_storage.dashboard.view import View
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState, Volume
-from curve_storage.diagnosis.protection import VERDICTS, find_listing_gap, list_restore_points
+from curve_storage.diagnosis.protection import VERDICTS, find_listing_gap
 from curve_storage.diagnosis.replications import list_replications
 from curve_storage.diagnosis.report import CLAIM, CLUSTER, INFO, SEVERITIES, Explanation, Impact, Load
+from curve_storage.diagnosis.restore_points import list_restore_points
 from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 from curve_storage.model.holder import ObjectServerHolder
 

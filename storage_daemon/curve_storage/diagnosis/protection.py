@@ -1,4 +1,4 @@
-"""Decide for each claim whether its data would survive the loss of the cluster, and list what it can be restored from.
+"""Decide for each claim whether its data would survive the loss of the cluster.
 
 Only a backup or a copy at a standby site protects a claim, because a snapshot is stored on the same disks. All times
 are those of the data, not of the objects that describe it.
@@ -24,9 +24,9 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec import Struct
 
 from curve_storage.diagnosis.catalog import threshold
-from curve_storage.diagnosis.kube import BACKUP, SNAPSHOT, Kubernetes, Schedule, VolumeSnapshot
+from curve_storage.diagnosis.kube import BACKUP, SNAPSHOT, Kubernetes, Schedule
 from curve_storage.diagnosis.model import FILE, NO_BACKUP_STORE, Backup, ClusterState, StandbyCopy, Volume
-from curve_storage.telemetry.claims import WAITING_FOR_SET
+from curve_storage.diagnosis.restore_points import RestorePoint, to_restore_point
 
 T = TypeVar("T")
 
@@ -85,25 +85,6 @@ class Protection(Struct, kw_only=True):
     schedules: list[Schedule] = []
 
 
-class RestorePoint(Struct, kw_only=True):
-    """A snapshot or backup of a claim.
-
-    Attributes:
-        reference: The name of a VolumeSnapshot. For a volume without a claim, PATH@SNAPSHOT or the ID of a backup.
-        kind: SNAPSHOT, BACKUP, or "" if that is not known.
-        state: "ready", "pending" or "failed".
-        is_inherited: Whether it has the data of an earlier claim with the same name.
-    """
-
-    reference: str
-    name: str
-    kind: str
-    time: float
-    state: str = "ready"
-    error: str = ""
-    is_inherited: bool = False
-
-
 class _Problem(NamedTuple):
     reason: str
     note: str = ""
@@ -118,8 +99,8 @@ def assess_protection(state: ClusterState, *, is_stale: bool = False) -> list[Pr
 
     With `is_stale`, the state is too old for a verdict, and only provides the last known times.
     """
-    facts = _Facts(state, is_stale)
-    rows = [facts.assess(volume) for volume in state.volumes if facts.is_listed(volume)]
+    assessor = _Assessor(state, is_stale)
+    rows = [assessor.assess(volume) for volume in state.volumes if assessor.is_listed(volume)]
     return sorted(rows, key=lambda row: (VERDICTS.index(row.verdict), row.name))
 
 
@@ -130,54 +111,6 @@ def find_listing_gap(state: ClusterState) -> str:
     return state.unknown.get("volumes") or state.unknown.get("filesystems", "")
 
 
-def list_restore_points(state: ClusterState, volume: Volume) -> list[RestorePoint]:
-    """Return the VolumeSnapshots of a claim, or else a volume's snapshots and latest backups, newest first."""
-    if volume.claim and state.kubernetes:
-        key = volume.namespace, volume.claim
-        # Damaged backups are matched by name and not by series, because a VolumeSnapshot may be that of an earlier
-        # claim with the same name, whose volume had another series.
-        damaged = {each.name for each in state.backups if each.damaged}
-        points = [
-            _to_point(each, volume, is_damaged=each.backup_name in damaged)
-            for each in state.kubernetes.snapshots
-            if (each.namespace, each.claim) == key
-        ]
-    else:
-        points = [
-            RestorePoint(reference=f"{each.path}@{each.name}", name=each.name, kind=SNAPSHOT, time=each.created)
-            for each in state.snapshots
-            if each.path == volume.path
-        ]
-        points += [
-            RestorePoint(reference=each.id, name=each.name, kind=BACKUP, time=each.created)
-            for each in state.backups
-            if each.series == volume.backup_series and each.is_usable
-        ]
-    return sorted(points, key=lambda point: (-point.time, point.name))
-
-
-def _to_point(snapshot: VolumeSnapshot, volume: Volume, *, is_damaged: bool = False) -> RestorePoint:
-    # Kubernetes shows WAITING_FOR_SET as an error, but the snapshot merely waits for others that are taken with it.
-    error = "" if snapshot.ready or WAITING_FOR_SET in snapshot.error else snapshot.error
-    if is_damaged:
-        error = "a verification has found damage"
-    if error:
-        state = "failed"
-    elif snapshot.ready:
-        state = "ready"
-    else:
-        state = "pending"
-    return RestorePoint(
-        reference=snapshot.name,
-        name=snapshot.name,
-        kind=snapshot.kind,
-        time=snapshot.taken or snapshot.created,
-        state=state,
-        error=error,
-        is_inherited=max(snapshot.created, snapshot.taken) < volume.created,
-    )
-
-
 def _group(items: Iterable[T], key: Callable[[T], object]) -> dict[object, list[T]]:
     groups: dict[object, list[T]] = defaultdict(list)
     for each in items:
@@ -185,8 +118,8 @@ def _group(items: Iterable[T], key: Callable[[T], object]) -> dict[object, list[
     return groups
 
 
-class _Facts:
-    """A state with the indexes that keep the time of an assessment proportional to its size."""
+class _Assessor:
+    """Judges the volumes of one state, with indexes that keep the time for all of them proportional to its size."""
 
     def __init__(self, state: ClusterState, is_stale: bool) -> None:
         objects = state.kubernetes or Kubernetes()
@@ -212,7 +145,7 @@ class _Facts:
 
     def assess(self, volume: Volume) -> Protection:
         """Return the verdict on one volume."""
-        points = [_to_point(each, volume) for each in self._volume_snapshots[volume.namespace, volume.claim]]
+        points = [to_restore_point(each, volume) for each in self._volume_snapshots[volume.namespace, volume.claim]]
         # The VolumeSnapshots of an earlier claim with the same name do not have this claim's data.
         points = [each for each in points if not each.is_inherited]
         requests = [each for each in points if each.kind == BACKUP]
@@ -230,15 +163,14 @@ class _Facts:
             no_backup = "it has no backup" if self._has_store else "the cluster has no backup target"
             problem = problem or _Problem(no_backup)
 
-        # Whatever could not be read is reported as unknown, never as missing. `is_blind` means that the volume's
-        # backups cannot be looked up: the state is old, they were not listed, or its series is not known. The newest
-        # ready request then provides a last known time.
-        is_blind = self._is_stale or "backups" in self._gaps or (self._has_store and not volume.backup_series)
-        if is_blind or _has_only_unreadable(backups):
+        # Whatever could not be read is reported as unknown, never as missing.
+        can_look_up = self._can_look_up_backups(volume)
+        if not can_look_up or _has_only_unreadable(backups):
+            # The newest ready request provides a last known time.
             ready = [each.time for each in requests if each.state == "ready"]
             backup = Latest("unknown", backup.time or max(ready, default=None))
             verification = Latest("unknown", verification.time)
-        if is_blind or "standby_copies" in self._gaps:
+        if not can_look_up or "standby_copies" in self._gaps:
             replication = Latest("unknown", replication.time)
         if doubt := self._find_doubt(volume, backups):
             verdict = UNKNOWN
@@ -254,6 +186,10 @@ class _Facts:
             replication=replication,
             schedules=schedules,
         )
+
+    def _can_look_up_backups(self, volume: Volume) -> bool:
+        lacks_series = self._has_store and not volume.backup_series
+        return not (self._is_stale or "backups" in self._gaps or lacks_series)
 
     def _find_doubt(self, volume: Volume, backups: Sequence[Backup]) -> _Problem | None:
         """Return why no verdict can be given on a volume, or None if one can."""

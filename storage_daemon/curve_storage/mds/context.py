@@ -14,9 +14,10 @@ from typing import Protocol
 
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.master_keys import MasterKeys
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import EntryRecord, PoolRecord
-from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
+from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view import local_disks
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.cluster_time import ClusterClock

@@ -82,6 +82,12 @@ class _Outage:
     last_failure: float
 
 
+def _likely_leaders_first(location: CopysetLocation, hint: int) -> list[int]:
+    """Return a copyset's members: first `hint`, then the leader that heartbeats have reported, and then the others."""
+    likely = [member for member in (hint, location.leader) if member in location.members]
+    return list(dict.fromkeys([*likely, *location.members]))
+
+
 class CopysetCaller:
     """Sends requests to copyset leaders, following redirects and retrying until a deadline.
 
@@ -174,6 +180,7 @@ class CopysetCaller:
         """
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         last_error: CurveError | None = None
+        # The leader that a member has last named, or 0.
         hint = 0
         while True:
             target = self._locate(key)
@@ -183,10 +190,7 @@ class CopysetCaller:
                     where=f"copyset {key[0]}/{key[1]}",
                     todo="See `curve status`",
                 )
-            # Try the leader that a member has last named (`hint`), then the reported leader, and then the others.
-            order = [m for m in (hint, target.leader) if m in target.members]
-            order += [m for m in target.members if m not in order]
-            for member in dict.fromkeys(order):
+            for member in _likely_leaders_first(target, hint):
                 left = deadline - self._clock.monotonic()
                 if left <= 0:
                     break
@@ -202,13 +206,10 @@ class CopysetCaller:
                     last_error = error
                     self._outages.pop(address, None)
                     named = int(error.leader) if error.leader.isdigit() else 0
-                    since = self._unresponsive_since(target.members.get(named, ""))
-                    if since is not None and self._clock.monotonic() - since >= PARTITION_TIMEOUT:
-                        # This member follows a leader that the MDS cannot reach, so its redirect is useless.
+                    if self._is_partitioned_from(target.members.get(named, "")):
                         await self._request_reachable_leader(key, target)
-                        continue
-                    # Follow a redirect unless it repeats the last one, which has been tried in this round already.
-                    if named and named != member and named in target.members and named != hint:
+                    elif named in target.members and named not in (0, member, hint):
+                        # This redirect is news, so start a new round with that member.
                         hint = named
                         break
                 except CurveError as error:
@@ -218,8 +219,7 @@ class CopysetCaller:
                         raise
                     last_error = error
                     if isinstance(error, (Unavailable, DeadlineExceeded)):
-                        since = self._unresponsive_since(address)
-                        self._outages[address] = _Outage(began if since is None else since, self._clock.monotonic())
+                        self._record_no_response(address, began)
                     if member == hint:
                         hint = 0
             left = deadline - self._clock.monotonic()
@@ -230,6 +230,15 @@ class CopysetCaller:
                     todo="",
                 )
             await asyncio.sleep(min(backoff.next(), left))
+
+    def _record_no_response(self, address: str, sent_at: float) -> None:
+        since = self._unresponsive_since(address)
+        self._outages[address] = _Outage(sent_at if since is None else since, self._clock.monotonic())
+
+    def _is_partitioned_from(self, address: str) -> bool:
+        """Return whether a leader that its followers still recognize has not answered the MDS for too long."""
+        since = self._unresponsive_since(address)
+        return since is not None and self._clock.monotonic() - since >= PARTITION_TIMEOUT
 
     def _unresponsive_since(self, address: str) -> float | None:
         """Return when the address stopped responding, or None if it responded or has not been tried recently.

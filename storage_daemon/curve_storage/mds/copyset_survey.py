@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from curve_storage.aio.pacing import pause
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.schedulers import copyset_balance, recover, replica_count
+from curve_storage.mds.schedulers import copyset_balance, recover, relocation, replica_count
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import build_view, find_suspect_copysets
 from curve_storage.mds.view.model import ClusterView, CopysetView
@@ -148,8 +148,8 @@ def _add_scheduling(survey: CopysetSurvey, view: ClusterView) -> None:
     """Add the work that waits for the schedulers, and what they cannot do, to the survey."""
     groups = _replicated(view.suspect_groups())
     survey.stuck += _keys(_replicated(recover.find_stuck_recoveries(view)))
-    survey.crowded += _keys(copyset_balance.find_zone_violations(view))
-    for chunkserver, stuck in copyset_balance.find_stuck_drains(view).items():
+    survey.crowded += _keys(relocation.find_zone_violations(view))
+    for chunkserver, stuck in relocation.find_stuck_drains(view).items():
         survey.stuck_drains[chunkserver] += _keys(stuck)
     survey.pending[recover.NAME] += len(_replicated(recover.find_damaged(view)))
     survey.pending[replica_count.NAME] += sum(len(group.members) < group.replicas for group in groups)

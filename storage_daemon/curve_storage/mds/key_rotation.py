@@ -7,7 +7,7 @@ copies are replaced. Each step can be repeated by the next leader:
 2. Record the facts. They include the wrapped key, so they are one of the copies that need the old master key.
 3. Send the key record to every copyset with a chunk of the volume. Later segments get the new record anyway.
 4. Commit the record without `previous`, which shows that no copy needs the old master key any more. Only then can
-   another rotation begin. (`needs_rewrap` makes an exception if the new master key has been declared lost.)
+   another rotation begin.
 
 For a file system, partition 0 has the copy. The MDS never modifies a partition, so the maintenance worker carries out
 step 3 and reports it; see `fs.admin.lifecycle.store_key_record`.
@@ -80,12 +80,9 @@ class KeyRotation:
     async def record_active_key(self) -> None:
         """Store which master key is active, so that a leader with an outdated keyring encrypts nothing new.
 
-        etcd has a counter for each key that has been active, named after its fingerprint, and the highest one marks the
-        active key. `activation` returns that name with a value above all others, and `skip` raises the counter to it.
         No data key is wrapped again before this is stored.
         """
-        if (counter := self._context.master_keys.activation(self._context.tables)) is not None:
-            await self._context.state.skip(*counter)
+        await self._context.master_keys.record_activation(self._context.state)
 
     async def _rewrap(self, volume: int) -> EntryRecord | None:
         """Carry out the first two steps, and return the volume if the third is due."""

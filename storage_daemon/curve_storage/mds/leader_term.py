@@ -31,6 +31,7 @@ from curve_storage.mds.context import MdsContext, Signer
 from curve_storage.mds.copyset_rpc import CopysetCaller, CopysetLocation, Transport
 from curve_storage.mds.copyset_survey import CopysetSurveyor
 from curve_storage.mds.feature_level import FeatureLevelManager
+from curve_storage.mds.filesystems.mounts import Mounts
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.health import ClusterHealth
 from curve_storage.mds.master_keys import MasterKeys
@@ -47,9 +48,10 @@ from curve_storage.mds.snapshots.pending_clones import PendingClones
 from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.snapshots.retirement import SegmentRetirement
 from curve_storage.mds.snapshots.rollback import Rollbacks
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
-from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
+from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology import isolated_leaders
 from curve_storage.mds.topology.admin_state import AdminStates
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
@@ -183,6 +185,7 @@ class LeaderTerm:
         self.purger = TrashPurger(self.context, self.pools, self.space, self.namespace)
         self.garbage_collector = VolumeGarbageCollector(self.context, caller, self.purger, self.facts)
         self.filesystems = FilesystemRegistry(self.context, self.pools)
+        self.mounts = Mounts(self.context, self.filesystems)
         self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
         self.restore = RestoreProcedure(
@@ -233,25 +236,26 @@ class LeaderTerm:
             if background:
                 self._spawn(self._restore_loop())
         if background:
-            self._spawn(self.version_guard.request_reports())
-            self._spawn(self._metadata_version_loop())
-            self._spawn(
-                self._loop(
-                    "schedulers", self.context.config.schedulers.interval, self._schedule, self.scheduler_loop.wake
-                )
-            )
-            self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
-            self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
-            self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
-            self._spawn(self._loop("facts", facts.INTERVAL_SECONDS, self.facts.run_once))
-            if self.context.config.encryption_keys is not None:
-                self._spawn(self._loop("keys", key_rotation.INTERVAL_SECONDS, self.key_rotation.run_once))
-            self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
-            self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
-            self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.purger.limit_trashed_segments))
-            self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
-            self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, self._replace_isolated_leaders))
+            self._start_background_tasks()
         return count
+
+    def _start_background_tasks(self) -> None:
+        self._spawn(self.version_guard.request_reports())
+        self._spawn(self._metadata_version_loop())
+        self._spawn(
+            self._loop("schedulers", self.context.config.schedulers.interval, self._schedule, self.scheduler_loop.wake)
+        )
+        self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
+        self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
+        self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
+        self._spawn(self._loop("facts", facts.INTERVAL_SECONDS, self.facts.run_once))
+        if self.context.config.encryption_keys is not None:
+            self._spawn(self._loop("keys", key_rotation.INTERVAL_SECONDS, self.key_rotation.run_once))
+        self._spawn(self._loop("usage", usage.INTERVAL_SECONDS, self.meter.run_once))
+        self._spawn(self._loop("full disks", FULL_DISK_INTERVAL, self.garbage_collector.relieve_full_disks))
+        self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.purger.limit_trashed_segments))
+        self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
+        self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, self._replace_isolated_leaders))
 
     def _restart_timers(self) -> None:
         self.sessions.start()

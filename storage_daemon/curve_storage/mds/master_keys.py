@@ -36,8 +36,9 @@ from curve_storage.crypto.encryption import KeyWrapper, WrappedKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import ConfigError, Corruption, FailedPrecondition
 from curve_storage.mds.state import key_records
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import EntryRecord
-from curve_storage.mds.state.tables import ClusterState, Tables
+from curve_storage.mds.state.tables import Tables
 from curve_storage.telemetry import logs
 
 RELOAD_SECONDS = 2.0
@@ -147,14 +148,12 @@ class MasterKeys:
         lost = self._keyring.lost if self._keyring else ()
         return wrapped.fingerprint.hex() in lost and not self.wrapper.find_master(wrapped)
 
-    def activation(self, tables: Tables) -> tuple[str, int] | None:
-        """Return the name and value of the etcd counter to store in order to record which master key is now active.
-
-        Return None if that is already recorded, or if the keyring is absent, unreadable or outdated.
-        """
+    async def record_activation(self, state: ClusterState) -> None:
+        """Record in etcd that the keyring's active key is the last active one, unless it is outdated or unreadable."""
+        tables = state.tables
         if self.error is not None or not self.wrapper.active or self._is_recorded(tables) or self.check_keyring(tables):
-            return None
-        return _ACTIVATION + self.wrapper.fingerprint(self.wrapper.active), _latest_activation(tables) + 1
+            return
+        await _raise_activation(state, self.wrapper.fingerprint(self.wrapper.active))
 
     def accepted_key(self, tables: Tables) -> str | None:
         """Return the fingerprint of the master key that etcd records as active, or "" if that is unknown.
@@ -234,9 +233,13 @@ def _last_active(tables: Tables) -> set[str]:
 
 async def forget_active_key(state: ClusterState) -> None:
     """Record that it is unknown which key was active last, because restored metadata may predate a rotation."""
-    if latest := _latest_activation(state.tables):
-        # `skip` raises a counter to a value. The bare prefix is the name of the counter with the empty fingerprint.
-        await state.skip(_ACTIVATION, latest + 1)
+    if _latest_activation(state.tables):
+        await _raise_activation(state, fingerprint="")
+
+
+async def _raise_activation(state: ClusterState, fingerprint: str) -> None:
+    """Raise the counter of a fingerprint above all others."""
+    await state.skip(_ACTIVATION + fingerprint, _latest_activation(state.tables) + 1)
 
 
 def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]]:

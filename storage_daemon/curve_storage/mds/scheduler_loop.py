@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from curve_storage.errors import NotFound
 from curve_storage.mds import feature_level
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
+from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, relocation, replica_count
 from curve_storage.mds.state.records import CopysetRecord, Place, SchedulerRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import RETIRED, build_view, find_suspect_copysets, sort_by_urgency
@@ -140,8 +140,8 @@ class SchedulerLoop:
         if self.enabled(replica_count.NAME):
             planned += replica_count.adjust_replica_counts(view)
         if self.enabled(copyset_balance.NAME):
-            planned += copyset_balance.drain(view)
-            planned += copyset_balance.spread(view)
+            planned += relocation.drain(view)
+            planned += relocation.spread(view)
         return planned
 
     def _balance(self, view: ClusterView) -> list[Step]:

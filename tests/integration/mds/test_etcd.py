@@ -16,10 +16,10 @@ from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.records import CopysetRecord, EntryRecord, encode
 from curve_storage.mds.state.store import MAX_CHANGES, Store
-from curve_storage.mds.state.tables import ClusterState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from testkit.certificates import Authority

@@ -17,6 +17,7 @@ from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import Corruption
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.records import (
     ClusterRecord,
@@ -28,7 +29,6 @@ from curve_storage.mds.state.records import (
     encode,
     pack_ids,
 )
-from curve_storage.mds.state.tables import ClusterState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 from tests.support.etcd_cluster import EtcdCluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.consensus.host.peers import NOTICE_RETENTION_SECONDS
-from curve_storage.mds.schedulers import copyset_balance
+from curve_storage.mds.schedulers import relocation
 from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView
 from curve_storage.replica_server.disk import metadata_version
 from curve_storage.replica_server.heartbeat import sender
@@ -105,4 +105,4 @@ def test_drain_waits_for_rebuild_of_a_failed_disk_unless_the_rebuild_is_stalled(
     groups = [CopysetView((1, 1), (1, 2, 3), 1), CopysetView((1, 2), (1, 2, 4), 1)]
     view = ClusterView(nodes, {group.key: group for group in groups}, per_node=1)
     view.failed_attempts = tried
-    assert [step.old for step in copyset_balance.drain(view)] == [first]
+    assert [step.old for step in relocation.drain(view)] == [first]

@@ -11,7 +11,7 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Aborted
-from curve_storage.mds.view.model import ClusterView
+from curve_storage.mds.schedulers import target_choice
 from curve_storage.units import CHUNK_SIZE, KiB, MiB
 from tests.simulation.cluster.scripted import Script, drain, scripted
 from tests.simulation.cluster.world import StorageMachine
@@ -156,7 +156,7 @@ def test_larger_than_average_copyset_does_not_fill_a_small_disk(lost: bool) -> N
 
 def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
     # Replica sizes are only estimates, so the MDS can choose a disk that turns out to be too small.
-    monkeypatch.setattr(ClusterView, "_is_too_small", lambda *_: False)
+    monkeypatch.setattr(target_choice._TargetSearch, "_is_too_small", lambda *_: False)
     with scripted(3) as script:
         world = script.world
         small = add_disk(script, 8)

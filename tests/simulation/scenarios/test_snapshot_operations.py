@@ -21,8 +21,8 @@ from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.chains import LONG_CHAIN
 from curve_storage.mds.snapshots.pending_clones import PendingClones
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import CounterRecord
-from curve_storage.mds.state.tables import ClusterState
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder

@@ -10,7 +10,8 @@ import typer
 from curve_storage.cli.diagnosis import show_protection
 from curve_storage.cli.output import Format
 from curve_storage.diagnosis import convert, kube, model
-from curve_storage.diagnosis.protection import Latest, Protection, assess_protection, list_restore_points
+from curve_storage.diagnosis.protection import Latest, Protection, assess_protection
+from curve_storage.diagnosis.restore_points import list_restore_points
 from curve_storage.errors import NotFound, Unavailable
 from curve_storage.proto import replications_pb2, snapshots_pb2
 from curve_storage.telemetry.claims import WAITING_FOR_SET

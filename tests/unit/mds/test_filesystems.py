@@ -37,7 +37,7 @@ async def test_filesystem_create_is_idempotent_and_usable_only_when_finished(clu
     first = await known.create("a", "/store", {}, "")
     assert await known.create("a", "/store", {}, "") == first
     with pytest.raises(FailedPrecondition, match="curve fs create a"):
-        await known.open_mount("a", MOUNT, again=False)
+        await cluster.term.mounts.open("a", MOUNT, again=False)
     await known.finish_creation(first.id)
     await known.cancel_creation(first.id)
     with pytest.raises(AlreadyExists):
@@ -70,10 +70,12 @@ async def test_restore_recovers_stores_that_were_added_after_the_backup(cluster:
 async def test_mount_blocks_deletion_and_cannot_join_recreated_filesystem(cluster: Any) -> None:
     known = await with_metaservers(cluster)
     first = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
-    assert await known.open_mount("a", MOUNT, again=False) == await known.open_mount("a", MOUNT, again=True)
+    assert await cluster.term.mounts.open("a", MOUNT, again=False) == await cluster.term.mounts.open(
+        "a", MOUNT, again=True
+    )
     with pytest.raises(InUse, match="node1:/mnt"):
         await known.delete("a")
-    await known.release_mount(MOUNT.id)
+    await cluster.term.mounts.release(MOUNT.id)
     await known.delete("a")
     with pytest.raises(FailedPrecondition, match="curve fs delete a"):
         await known.create("a", "/store", {}, "")
@@ -81,4 +83,4 @@ async def test_mount_blocks_deletion_and_cannot_join_recreated_filesystem(cluste
     second = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
     assert second.id > first.id and second.prefix != first.prefix
     with pytest.raises(NotFound, match="released"):
-        await known.open_mount("a", MOUNT, again=True)
+        await cluster.term.mounts.open("a", MOUNT, again=True)

@@ -211,7 +211,7 @@ async def test_recreated_mount_gets_the_key_only_on_a_published_node(pooled: Min
     await context.state.commit(record, MountRecord(id=7, filesystem=9, node="", path=""))
 
     async def renew() -> pb.Access:
-        opened = await term.filesystems.open_mount("a", pb.Mount(id=7, node="n", path="/m"), again=True, node="n")
+        opened = await term.mounts.open("a", pb.Mount(id=7, node="n", path="/m"), again=True, node="n")
         return build_access(term, *opened, with_key=True)
 
     for _ in range(2):

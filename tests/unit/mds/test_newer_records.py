@@ -8,8 +8,8 @@ import pytest
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.mds.state import records
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, decode, encode
-from curve_storage.mds.state.tables import ClusterState
 from tests.support.builds import previous_module
 from tests.support.memory_store import MemoryStore
 

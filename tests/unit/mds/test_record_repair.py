@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.errors import Corruption, NoSpace, NotLeader
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import EntryRecord, encode
 from curve_storage.mds.state.store import MemberCopy
-from curve_storage.mds.state.tables import ClusterState
 from curve_storage.telemetry import metrics
 from tests.support.memory_store import MemoryStore
 

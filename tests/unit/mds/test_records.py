@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from curve_storage.errors import Corruption
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.locks import KeyedLocks
 from curve_storage.mds.state.records import (
     ChunkServerRecord,
@@ -29,7 +30,7 @@ from curve_storage.mds.state.records import (
     encode,
     pack_ids,
 )
-from curve_storage.mds.state.tables import ClusterState, Tables
+from curve_storage.mds.state.tables import Tables
 from curve_storage.model.holder import NodeHolder
 from tests.support.memory_store import MemoryStore
 

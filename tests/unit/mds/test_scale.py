@@ -12,7 +12,7 @@ from curve_storage.mds import copyset_survey, scheduler_loop
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.metrics import MdsMetrics
-from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
+from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, relocation, replica_count
 from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, EntryRecord, SegmentRecord, pack_ids
 from curve_storage.mds.view.builder import PENDING, LazyCopysetViews, build_view, find_suspect_copysets
 from curve_storage.mds.view.model import ClusterView, Step, StepKind
@@ -189,7 +189,7 @@ def wanted(picture: ClusterView) -> list[list[Step]]:
     return [
         recover.recover(picture),
         replica_count.adjust_replica_counts(picture),
-        copyset_balance.drain(picture),
+        relocation.drain(picture),
         copyset_balance.balance(picture, TOLERANCE),
         leader_balance.balance_leaders(picture, 50),
     ]

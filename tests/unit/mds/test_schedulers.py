@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from curve_storage.mds.schedulers.copyset_balance import balance, drain
+from curve_storage.mds.schedulers.copyset_balance import balance
 from curve_storage.mds.schedulers.leader_balance import balance_leaders
 from curve_storage.mds.schedulers.recover import find_stuck_recoveries, recover
+from curve_storage.mds.schedulers.relocation import drain
 from curve_storage.mds.schedulers.replica_count import adjust_replica_counts
 from curve_storage.mds.topology.placement import PlacementCandidate, generate
 from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, StepKind

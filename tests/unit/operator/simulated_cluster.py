@@ -10,7 +10,8 @@ from curve_operator import names
 from curve_operator.api.cluster_status import Condition
 from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
 from curve_operator.model.placement import Node
-from curve_storage.mds.schedulers.copyset_balance import balance, drain, find_zone_violations, spread
+from curve_storage.mds.schedulers.copyset_balance import balance
+from curve_storage.mds.schedulers.relocation import drain, find_zone_violations, spread
 from curve_storage.mds.state.records import ChunkServerRecord
 from curve_storage.mds.topology import placement
 from curve_storage.mds.view import model as scheduler_model

@@ -4,7 +4,7 @@ The role comes from the caller's TLS certificate. A method that `RULES` does not
 administrators.
 
 The handlers restrict access further. A node can use only what was attached or published to it (`attachment.check_node`,
-`FilesystemRegistry.open_mount`), and a server can use only the volumes of object servers (`check_server`).
+`Mounts.open`), and a server can use only the volumes of object servers (`check_server`).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from curve_storage.errors import Corruption, FailedPrecondition, PermissionDenied
 from curve_storage.mds.api.base import Context, Service, calling_node
-from curve_storage.mds.filesystems.registry import check_published
+from curve_storage.mds.filesystems.mounts import check_published
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state import key_records
 from curve_storage.mds.state.records import FilesystemRecord, MountRecord
@@ -160,11 +160,11 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
             term = await self._term_for_client(context)
         else:
             term = await self._confirmed_term(context)
-        work = term.filesystems.open_mount(request.name, request.mount, again=request.again, node=calling_node())
+        work = term.mounts.open(request.name, request.mount, again=request.again, node=calling_node())
         record, mount = await term.run(work)
         term.node_liveness.record_contact(mount.node)
         return build_access(term, record, mount, with_key=True)
 
     async def ReleaseMount(self, request: pb.ReleaseRequest, context: Context[Any, Any]) -> pb.Empty:
-        await self._run(context, lambda term: term.filesystems.release_mount(request.mount_id, calling_node()))
+        await self._run(context, lambda term: term.mounts.release(request.mount_id, calling_node()))
         return pb.Empty()

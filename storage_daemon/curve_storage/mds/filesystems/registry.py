@@ -1,4 +1,4 @@
-"""The records of file systems and mounts: their partitions, their object store and who may mount them.
+"""The records of file systems: their partitions, their object store and who may mount them.
 
 The MDS never contacts an object store and never modifies a partition. The client that creates or deletes a file system
 does that work between two calls to this module (see `fs.admin.lifecycle`). The recorded status lets any client resume
@@ -11,9 +11,8 @@ wrapped with a master key (`state.key_records`). Partition 0 stores a copy, so t
 Stores that were added later are listed in the *store table*, of which the MDS has only a copy. The last
 `record.pending_partitions` of its partitions are reserved: they have a copyset, but may not be formatted yet.
 
-A restore of the metadata can leave two kinds of incomplete records. A file system that was created after the backup has
-only a *finding*, a notice for the administrator, until `adopt` supplies its name and store. A mount that was made after
-the backup has a record without a node, until the mount *claims* it in `open_mount`.
+A restore of the metadata gives a file system that was created after the backup only a *finding*, a notice for the
+administrator. It gets its record when `adopt` supplies its name and store.
 """
 
 from __future__ import annotations
@@ -35,9 +34,6 @@ from curve_storage.errors import (
     InUse,
     InvalidArgument,
     NotFound,
-    PermissionDenied,
-    ResourceExhausted,
-    Unavailable,
 )
 from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests.base import SCOPE
@@ -56,18 +52,20 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.untrusted import shell_word
 from curve_storage.wire.token import scope
 
-MAX_MOUNTS: Final = 1024
-"""The maximum number of mounts of one file system."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
 
 
 class FilesystemRegistry:
-    """Creates, deletes and publishes file system records, and registers their mounts."""
+    """Creates, deletes and publishes file system records.
+
+    Attributes:
+        lock: Held for every change of a file system or of one of its mounts.
+    """
 
     def __init__(self, context: MdsContext, pools: OpenPools) -> None:
         self._context = context
         self._pools = pools
-        self._lock = asyncio.Lock()
+        self.lock = asyncio.Lock()
 
     def find(self, name: str) -> FilesystemRecord:
         """Return the file system with this name, or raise NotFound."""
@@ -128,24 +126,12 @@ class FilesystemRegistry:
                 todo="Specify one with --store",
             )
         location.check(store)
-        async with self._lock:
+        async with self.lock:
             known = self._find_by_name(name)
-            if known is not None and known.status == pb.FILESYSTEM_STATUS_DELETING:
-                raise _unfinished_error(known)
-            if known is not None and known.store != store:
-                raise AlreadyExists(
-                    f"the file system already exists with the object store {known.store}",
-                    where=name,
-                    todo="Choose another name",
-                )
-            if known is not None and not self._has_encryption(known, encrypted, key_record):
-                raise AlreadyExists(
-                    "the file system already exists with a different encryption, which cannot be changed",
-                    where=name,
-                    todo="Choose another name",
-                )
-            if known is not None and known.status == pb.FILESYSTEM_STATUS_READY:
-                return known
+            if known is not None:
+                self._check_matches(known, store, encrypted=encrypted, key_record=key_record)
+                if known.status == pb.FILESYSTEM_STATUS_READY:
+                    return known
             if known is None:
                 data_key = self._new_data_key(name, key_record) if encrypted else None
                 copysets = self._place_partitions(pool or DEFAULT_META_POOL, (), partitions)
@@ -167,6 +153,23 @@ class FilesystemRegistry:
             with self._allocating_in(record.partitions):
                 await context.state.commit(record)
             return record
+
+    def _check_matches(self, known: FilesystemRecord, store: str, *, encrypted: bool, key_record: bytes) -> None:
+        """Raise an error unless a request to create a file system may be answered with an existing one."""
+        if known.status == pb.FILESYSTEM_STATUS_DELETING:
+            raise _unfinished_error(known)
+        if known.store != store:
+            raise AlreadyExists(
+                f"the file system already exists with the object store {known.store}",
+                where=known.name,
+                todo="Choose another name",
+            )
+        if not self._has_encryption(known, encrypted, key_record):
+            raise AlreadyExists(
+                "the file system already exists with a different encryption, which cannot be changed",
+                where=known.name,
+                todo="Choose another name",
+            )
 
     def _new_data_key(self, name: str, key_record: bytes) -> WrappedKey:
         keys = self._context.master_keys
@@ -193,7 +196,7 @@ class FilesystemRegistry:
         """
         context = self._context
         keys = self._context.master_keys
-        async with self._lock:
+        async with self.lock:
             record = context.tables.filesystems.get(filesystem_id)
             if record is None or (key := record.data_key) is None:
                 return
@@ -207,7 +210,7 @@ class FilesystemRegistry:
 
         `key_record` is what the partition has stored. Nothing changes unless it is the current key record.
         """
-        async with self._lock:
+        async with self.lock:
             record = self._context.tables.filesystems.get(filesystem_id)
             if record is None or (key := record.data_key) is None:
                 return
@@ -234,7 +237,7 @@ class FilesystemRegistry:
         store = store or context.config.file_store
         location.check(store)
         _check_name(name)
-        async with self._lock:
+        async with self.lock:
             if (known := self._find_by_name(name)) is not None:
                 if known.id != filesystem_id:
                     raise AlreadyExists(
@@ -272,7 +275,7 @@ class FilesystemRegistry:
 
         Raises NotFound, InvalidArgument, or FailedPrecondition if the file system is being created or deleted.
         """
-        async with self._lock:
+        async with self.lock:
             record = self._get_ready(filesystem_id)
             pool = self._context.tables.pools[record.partitions[0][0]].name
             copysets = self._place_partitions(pool, record.partitions, count)
@@ -284,7 +287,7 @@ class FilesystemRegistry:
 
     async def activate_partitions(self, filesystem_id: int, count: int) -> None:
         """Let clients use the first `count` partitions, which must be formatted. Raises as `reserve_partitions`."""
-        async with self._lock:
+        async with self.lock:
             record = self._get_ready(filesystem_id)
             if count > len(record.partitions):
                 raise FailedPrecondition(
@@ -329,7 +332,7 @@ class FilesystemRegistry:
 
     async def finish_creation(self, filesystem_id: int) -> FilesystemRecord:
         """Mark a file system as ready. Raise NotFound if it has been deleted in the meantime."""
-        async with self._lock:
+        async with self.lock:
             record = self._context.tables.filesystems.get(filesystem_id)
             if record is None or record.status == pb.FILESYSTEM_STATUS_DELETING:
                 raise NotFound(
@@ -342,7 +345,7 @@ class FilesystemRegistry:
             return record
 
     async def cancel_creation(self, filesystem_id: int) -> None:
-        async with self._lock:
+        async with self.lock:
             record = self._context.tables.filesystems.get(filesystem_id)
             if record is not None and record.status == pb.FILESYSTEM_STATUS_CREATING:
                 await self._context.state.commit(delete=[record])
@@ -352,7 +355,7 @@ class FilesystemRegistry:
 
         `store` is the location of the store, or "" for the first one. Mounts get the options with their next token.
         """
-        async with self._lock:
+        async with self.lock:
             record = self._find_to_change_stores(filesystem_id)
             if store:
                 record = replace(record, added_store_options={**record.added_store_options, store: dict(options)})
@@ -365,7 +368,7 @@ class FilesystemRegistry:
 
         The options of removed stores are deleted. Raises NotFound.
         """
-        async with self._lock:
+        async with self.lock:
             record = self._find_to_change_stores(filesystem_id)
             table = StoreTable.decode(encoded)
             if table.version > StoreTable.decode(record.store_table).version:
@@ -385,7 +388,7 @@ class FilesystemRegistry:
 
     async def delete(self, name: str) -> FilesystemRecord:
         """Begin deleting a file system, which prevents new mounts. Raise NotFound, or InUse if it is mounted."""
-        async with self._lock:
+        async with self.lock:
             record = self.find(name)
             if mounts := self.mounts(record.id):
                 raise InUse(
@@ -400,7 +403,7 @@ class FilesystemRegistry:
             return record
 
     async def finish_deletion(self, filesystem_id: int) -> None:
-        async with self._lock:
+        async with self.lock:
             record = self._context.tables.filesystems.get(filesystem_id)
             if record is None:
                 return
@@ -413,7 +416,7 @@ class FilesystemRegistry:
 
     async def publish(self, name: str, add: Collection[str], remove: Collection[str]) -> FilesystemRecord:
         """Update the list of nodes that are allowed to create new mounts of the file system."""
-        async with self._lock:
+        async with self.lock:
             record = self.find(name)
             nodes = tuple(sorted({*record.nodes, *add} - {*remove}))
             if nodes != record.nodes:
@@ -422,106 +425,12 @@ class FilesystemRegistry:
                 self._context.on_event("filesystem_published", {"filesystem": name, "to": [*add], "not_to": [*remove]})
             return record
 
-    async def open_mount(
-        self, name: str, requested: pb.Mount, *, again: bool, node: str = ""
-    ) -> tuple[FilesystemRecord, MountRecord]:
-        """Register a new mount, or look up an existing one so that its token can be renewed.
-
-        An existing mount keeps working after the file system is unpublished from its node, because it may still have
-        data to flush.
-
-        Args:
-            name: The name of the file system.
-            requested: The mount, with an ID that the client has chosen.
-            again: The client expects the mount to be registered already.
-            node: The node named in the caller's certificate, or "" for an administrator.
-
-        Raises:
-            NotFound: The file system does not exist, or the mount was released.
-            FailedPrecondition: The file system is being created or deleted, or a new mount lacks a master key.
-            ResourceExhausted: The file system has `MAX_MOUNTS` mounts.
-            InvalidArgument: The mount ID is out of range.
-            PermissionDenied: The mount belongs to another node, or the file system is not published to this one.
-        """
-        if not 0 < requested.id < 1 << 63:
-            raise InvalidArgument(f"{requested.id} is not a valid mount ID", where=name)
-        async with self._lock:
-            mount = self._context.tables.mounts.get(requested.id)
-            # A restore has found this mount's file system, which must wait until an administrator adopts it.
-            if mount is not None and (
-                found := self._context.tables.findings.get((restore_findings.FILESYSTEM, mount.filesystem))
-            ):
-                raise Unavailable(found.message, where=name)
-            record = self.find_ready(name)
-            if mount is not None and mount.filesystem == record.id:
-                _check_mount_owner(mount.node or requested.node, node)
-                # A restore recreated this record from the metaservers, which know neither the node nor the path. Mount
-                # IDs are not secret, so any node could claim it. A node to which the file system is not published
-                # therefore remains `unverified`, and gets no data key until that changes.
-                if not (mount.node or mount.path):
-                    mount = replace(mount, node=requested.node, path=requested.path, read_only=requested.read_only)
-                    mount = replace(mount, unverified=bool(node) and node not in record.nodes)
-                    await self._context.state.commit(mount)
-                elif mount.unverified and mount.node in record.nodes:
-                    await self._context.state.commit(mount := replace(mount, unverified=False))
-                return record, mount
-            if again or mount is not None:
-                raise NotFound(
-                    "cannot resume the mount's session: this mount was released",
-                    where=f"{name} at {requested.path}",
-                    todo="Mount the file system again",
-                )
-            _check_mount_owner(requested.node, node)
-            check_published(record, node)
-            self.data_key_of(record)  # A missing key must fail the mount before it is registered.
-            if len(self.mounts(record.id)) >= MAX_MOUNTS:
-                raise ResourceExhausted(
-                    f"the file system has reached the limit of {MAX_MOUNTS} mounts",
-                    where=name,
-                    todo="See `curve fs mounts`",
-                )
-            mount = MountRecord(
-                id=requested.id, filesystem=record.id, node=requested.node, path=requested.path,
-                read_only=requested.read_only,
-                mounted_ms=self._context.now_ms(),
-            )  # fmt: skip
-            await self._context.state.commit(mount)
-            return record, mount
-
-    async def release_mount(self, mount_id: int, node: str = "") -> None:
-        async with self._lock:
-            if (mount := self._context.tables.mounts.get(mount_id)) is not None:
-                # A mount that a restore has recreated has no node yet, so any node that knows its ID may release it.
-                _check_mount_owner(mount.node or node, node)
-                await self._context.state.commit(delete=[mount])
-
-
-def check_published(record: FilesystemRecord, node: str) -> None:
-    """Raise PermissionDenied if `node` is not among the nodes that may mount the file system.
-
-    An empty `node` stands for an administrator, who is always allowed.
-    """
-    if node and node not in record.nodes:
-        raise PermissionDenied(
-            f"the file system is not published to node {node}",
-            where=record.name,
-            todo="On Kubernetes, curve-csi-controller publishes it for pods that use its PVC; check that "
-            f"controller's log. Otherwise run: curve fs publish {shell_word(record.name)} {shell_word(node)}",
-        )
-
 
 def _check_name(name: str) -> None:
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
             f"{name!r} is not a valid file system name",
             todo="Use up to 128 letters, digits, dots, dashes and underscores",
-        )
-
-
-def _check_mount_owner(owner: str, node: str) -> None:
-    if node and owner != node:
-        raise PermissionDenied(
-            f"the mount does not belong to node {node}", todo="Use the certificate of the mount's node"
         )
 
 

@@ -29,7 +29,7 @@ from curve_storage.mds.state.records import (
     decode,
     encode,
 )
-from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.state.store import MAX_CHANGES, Store
 from curve_storage.model.feature_level import LEVEL, OLDEST
 from curve_storage.units import MiB
 
@@ -134,7 +134,8 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
             f"the backup belongs to cluster {backup}, but this cluster is {' or '.join(sorted(cluster_ids))}",
             todo="Use a backup of this cluster; nothing was changed",
         )
-    if not (force or is_blank or tables.restore is not None or context.state.refusal is not None):
+    is_expendable = is_blank or tables.restore is not None or context.state.refusal is not None
+    if not (force or is_expendable):
         raise FailedPrecondition(
             "etcd already holds metadata of this cluster, and it does not appear to be outdated",
             todo="Nothing was changed. To replace it with the backup anyway, use --force",
@@ -155,35 +156,42 @@ async def load(
     store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:
-            # Only the differences are written. `missing` starts as the whole backup, and loses what etcd already has.
-            missing = new_pairs()
-            async for batch in batches(pairs.items(), _PAIRS_PER_STEP):
-                missing.update(batch)
-            missing.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
-            # A backup that was taken during an earlier restore has that one's marker, which must not replace this one.
-            missing.pop(marker.key, None)
-            # The marker comes first, so that no MDS serves a mixture of the backup and the previous records. The
-            # cluster record goes with it, so that etcd has the backup's cluster ID even if the loading is interrupted.
-            first = {marker.key: encode(replace(marker, loading=True)), cluster.key: missing.pop(cluster.key)}
-            await store.commit(first, ())
-            # `surplus` collects the keys that only etcd has. One with another value stays in `missing`, and is
-            # overwritten.
-            surplus = []
-            async for key, value in store.load(PREFIX):
-                if missing.get(key) == value:
-                    del missing[key]
-                elif key not in missing and key not in first:
-                    surplus.append(key)
-            for start in range(0, len(surplus), MAX_CHANGES):
-                await store.commit({}, surplus[start : start + MAX_CHANGES])
-            parts = split_pairs(missing, _MAX_TRANSACTION_BYTES, MAX_CHANGES)
-            while group := list(islice(parts, _CONCURRENT_COMMITS)):
-                await gather_all([store.commit(puts, ()) for puts in group])
-            await missing.clear_in_steps()
+            await _replace_records(context, store, cluster, pairs, marker)
         # This clears `loading`, which completes the load.
         await store.commit({marker.key: encode(marker)}, ())
     finally:
         state.abandon(Unavailable("a metadata backup was loaded into etcd"))
+
+
+async def _replace_records(
+    context: MdsContext, store: Store, cluster: ClusterRecord, pairs: Mapping[str, bytes], marker: RestoreRecord
+) -> None:
+    """Make etcd hold the records of a backup, and the marker with `loading` set. Only the differences are written."""
+    to_write = new_pairs()
+    async for batch in batches(pairs.items(), _PAIRS_PER_STEP):
+        to_write.update(batch)
+    to_write.update({record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)})
+    # A backup that was taken during an earlier restore has that one's marker, which must not replace this one.
+    to_write.pop(marker.key, None)
+
+    # The marker comes first, so that no MDS serves a mixture of the backup and the previous records. The cluster record
+    # goes with it, so that etcd has the backup's cluster ID even if the loading is interrupted.
+    written = {marker.key: encode(replace(marker, loading=True)), cluster.key: to_write.pop(cluster.key)}
+    await store.commit(written, ())
+
+    to_delete = []
+    async for key, value in store.load(PREFIX):
+        if to_write.get(key) == value:
+            del to_write[key]
+        elif key not in to_write and key not in written:
+            to_delete.append(key)
+    for start in range(0, len(to_delete), MAX_CHANGES):
+        await store.commit({}, to_delete[start : start + MAX_CHANGES])
+
+    transactions = split_pairs(to_write, _MAX_TRANSACTION_BYTES, MAX_CHANGES)
+    while group := list(islice(transactions, _CONCURRENT_COMMITS)):
+        await gather_all([store.commit(puts, ()) for puts in group])
+    await to_write.clear_in_steps()
 
 
 def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[EtcdRecord]:

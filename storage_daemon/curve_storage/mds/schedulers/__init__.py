@@ -7,6 +7,9 @@ so that later decisions of the same run account for it. A copyset has at most on
 
 - `recover` replaces replicas that are offline, lost or corrupt.
 - `replica_count` adds missing replicas and removes surplus ones.
-- `copyset_balance` drains chunkservers, spreads replicas over zones and balances data and copysets.
+- `relocation` drains chunkservers and spreads replicas over zones.
+- `copyset_balance` balances data and copysets.
 - `leader_balance` balances Raft leaders.
+
+The first three choose the disk for a new replica with `target_choice`.
 """

@@ -1,12 +1,10 @@
-"""Drain chunkservers, spread replicas over zones, and balance data and copysets according to the disks' capacities.
+"""Balance the data and the copysets of each pool according to the disks' capacities.
 
 As in `view.model`, a *node* here is a chunkserver or metaserver, a *group* is a copyset, and a *place* is a pool.
 
-Each scheduler returns *steps*, the changes to start, and adds them to the view so that later decisions allow for them.
+The scheduler returns *steps*, the changes to start, and adds them to the view so that later decisions allow for them.
 A copyset is *idle* if it has a leader and no change in progress. A *stale holder* is a former member that has not
-deleted its replica yet, and cannot join again until it has. A member is *lost* if its replica is missing or corrupt;
-such a replica is rebuilt, and not moved. The *suspect* copysets include all that may need a new member, so only they
-are searched for drains, zone violations and missing replicas.
+deleted its replica yet, and cannot join again until it has.
 
 A disk's *share* is the bytes that it would hold if the pool were full, which is its capacity unless the rules for zones
 leave a part unusable, as in a zone that is much larger than the others. Its *load* is its number of copysets, and its
@@ -17,7 +15,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
 from itertools import islice
 
 from curve_storage.mds.state.records import Place
@@ -25,6 +22,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "copyset"
+"""The name by which an administrator disables this scheduler, together with those of `relocation`."""
 _MAX_SOURCES = 32
 """The number of chunkservers that one run searches for a replica to move, for each of the three goals of `balance`."""
 _MAX_TARGETS = 6
@@ -33,95 +31,6 @@ _MIN_COUNT_GAP = 1.25
 """The smallest difference in surplus copysets that causes a move. At 1, a tiny change of a capacity could undo it."""
 _MIN_QUOTA = 1 / 8
 """The fraction of the average number of copysets that even the smallest disk should have."""
-
-
-def drain(view: ClusterView) -> list[Step]:
-    """Return steps that move replicas off chunkservers that are being drained.
-
-    Failed disks come first, because their copysets lack a replica, whereas a healthy draining disk still serves.
-    """
-    steps: list[Step] = []
-    failed = {node.id for node in view.nodes.values() if node.failed}
-
-    # A copyset whose moves have failed before also waits, so that it cannot occupy the only target forever.
-    def can_wait(group: CopysetView) -> bool:
-        return failed.isdisjoint(group.members) or bool(view.failed_attempts.get(group.key))
-
-    for group in sorted(view.suspect_groups(), key=can_wait):
-        if not view.is_idle(group):
-            continue
-        for member in sorted(group.members, key=lambda m: m not in failed):
-            if member in view.nodes and view.nodes[member].draining and view.has_quorum(group):
-                target = view.target_for(group, [m for m in group.members if m != member])
-                if target:
-                    steps.append(
-                        view.add_step(_replace(view, group, member, target, "its chunkserver is being drained"))
-                    )
-                    break
-    return steps
-
-
-def find_stuck_drains(view: ClusterView) -> dict[int, list[CopysetView]]:
-    """Return, for each draining chunkserver, the copysets that no other chunkserver can take.
-
-    The limits on concurrent copies are ignored here and in `find_immovable`, because a busy target only causes a delay.
-    """
-    result: dict[int, list[CopysetView]] = {}
-    free = view.without_copy_limits()
-    for group in view.suspect_groups():
-        for member in group.members:
-            if view.is_draining(member) and member not in group.lost and not _has_destination(free, group, member):
-                result.setdefault(member, []).append(group)
-    return result
-
-
-def find_immovable(view: ClusterView, chunkserver: int) -> list[CopysetView]:
-    """Return the copysets whose replica on this chunkserver no other chunkserver could take if it were drained."""
-    free = view.without_copy_limits()
-    return [group for group in view.groups_on(chunkserver) if not _has_destination(free, group, chunkserver)]
-
-
-def _has_destination(view: ClusterView, group: CopysetView, member: int) -> bool:
-    """Return whether any chunkserver could take a member's replica, even one that must first delete a stale one."""
-    anywhere = replace(group, stale_holders=frozenset())
-    return bool(view.target_for(anywhere, [m for m in group.members if m != member]))
-
-
-def find_zone_violations(view: ClusterView) -> list[CopysetView]:
-    """Return the copysets that span fewer zones than their pool requires, as after a chunkserver's zone changed."""
-    return [
-        group
-        for group in view.suspect_groups()
-        if _has_all_replicas(view, group) and _members_sharing_zone(view, group)
-    ]
-
-
-def _members_sharing_zone(view: ClusterView, group: CopysetView) -> list[int]:
-    """Return the members of a copyset that share a zone with another member, with the leader last.
-
-    The list is empty if the copyset spans enough zones.
-    """
-    zones = [view.nodes[member].zone for member in group.members]
-    if len(set(zones)) >= min(group.zones, len(zones)):
-        return []
-    shared = [member for member, zone in zip(group.members, zones, strict=True) if zones.count(zone) > 1]
-    return sorted(shared, key=lambda member: (member == group.leader, -view.load[member]))
-
-
-def spread(view: ClusterView) -> list[Step]:
-    """Return steps that move a replica out of each zone that holds two replicas of one copyset."""
-    steps: list[Step] = []
-    for group in find_zone_violations(view):
-        if not view.is_idle(group):
-            continue
-        member = _members_sharing_zone(view, group)[0]
-        target = view.target_for(group, [m for m in group.members if m != member])
-        if not target or not _keeps_servers(view, group, member, target):
-            continue
-        # `target_for` may settle for a zone that the copyset already uses, which would gain nothing here.
-        if view.nodes[target].zone not in {view.nodes[m].zone for m in group.members}:
-            steps.append(view.add_step(_replace(view, group, member, target, "two replicas are in one zone")))
-    return steps
 
 
 def balance(view: ClusterView, tolerance: float, turn: int = 0) -> list[Step]:
@@ -148,7 +57,7 @@ def balance(view: ClusterView, tolerance: float, turn: int = 0) -> list[Step]:
 
 def find_incomplete(view: ClusterView) -> list[CopysetView]:
     """Return the copysets that lack a replica."""
-    return [group for group in view.suspect_groups() if not _has_all_replicas(view, group)]
+    return [group for group in view.suspect_groups() if not has_all_replicas(view, group)]
 
 
 class _Balancer:
@@ -185,31 +94,38 @@ class _Balancer:
         self._settled: dict[int, bool] = {}
 
     def plan(self) -> list[Step]:
-        # Three passes follow, the most urgent first: relieve full disks, fill empty ones, and even out the numbers of
-        # copysets. Each disk gives up at most one replica in all of them.
-        fill = self._fill
+        """Plan the moves for the three goals, the most urgent first. Each disk gives up at most one replica."""
         nodes = [node for node in self._shares if self._view.nodes[node].online]
-        steps = self._pair(
-            sorted((node for node in nodes if fill(node) > self._high), key=fill, reverse=True),
-            sorted((node for node in nodes if fill(node) < self._high), key=self._surplus_bytes),
-            lambda source, target: fill(source) - fill(target) > self._margin,
-            self._rate_relief,
-            "its disk is fuller than the others",
+        return self._relieve_full_disks(nodes) + self._top_up_empty_disks(nodes) + self._even_out_counts(nodes)
+
+    def _relieve_full_disks(self, nodes: list[int]) -> list[Step]:
+        fill = self._fill
+        return self._pair(
+            sources=sorted((node for node in nodes if fill(node) > self._high), key=fill, reverse=True),
+            targets=sorted((node for node in nodes if fill(node) < self._high), key=self._surplus_bytes),
+            is_uneven=lambda source, target: fill(source) - fill(target) > self._margin,
+            rate=self._rate_relief,
+            why="its disk is fuller than the others",
         )
-        steps += self._pair(
-            sorted((node for node in nodes if fill(node) > self._average), key=fill, reverse=True),
-            sorted((node for node in nodes if fill(node) < self._low), key=self._surplus_bytes),
-            lambda source, target: fill(target) < self._low,
-            self._rate_top_up,
-            "the target is emptier than the others",
+
+    def _top_up_empty_disks(self, nodes: list[int]) -> list[Step]:
+        fill = self._fill
+        return self._pair(
+            sources=sorted((node for node in nodes if fill(node) > self._average), key=fill, reverse=True),
+            targets=sorted((node for node in nodes if fill(node) < self._low), key=self._surplus_bytes),
+            is_uneven=lambda source, target: fill(target) < self._low,
+            rate=self._rate_top_up,
+            why="the target is emptier than the others",
         )
+
+    def _even_out_counts(self, nodes: list[int]) -> list[Step]:
         by_surplus = sorted(nodes, key=self._surplus_copysets)
-        return steps + self._pair(
-            [node for node in reversed(by_surplus) if self._has_count_gap(node, by_surplus[0])],
-            by_surplus,
-            self._has_count_gap,
-            self._rate_count_move,
-            "balancing copysets",
+        return self._pair(
+            sources=[node for node in reversed(by_surplus) if self._has_count_gap(node, by_surplus[0])],
+            targets=by_surplus,
+            is_uneven=self._has_count_gap,
+            rate=self._rate_count_move,
+            why="balancing copysets",
         )
 
     def _fill(self, node: int, added: int = 0) -> float:
@@ -265,7 +181,10 @@ class _Balancer:
         rate: Callable[[int, int, int], float | None],
         why: str,
     ) -> list[Step]:
-        """Plan at most one move from each source. Both lists begin with the most urgent chunkservers."""
+        """Plan at most one move from each source. Both lists begin with the most urgent chunkservers.
+
+        `is_uneven` tells whether a move from a source to a target could help, and `rate` chooses the replica.
+        """
         view = self._view
         # Targets to which moves have failed come last. The sort is stable, so the others stay in order of urgency.
         targets = sorted((t for t in targets if view.can_receive(view.nodes[t])), key=self._failures.__getitem__)
@@ -293,7 +212,7 @@ class _Balancer:
         for source in self._select(sources):
             for target in candidates(source):
                 if (group := self._choose_replica(source, target, rate)) is not None:
-                    steps.append(view.add_step(_replace(view, group, source, target, why)))
+                    steps.append(view.add_step(plan_move(view, group, source, target, why)))
                     self._leaving.add(source)
                     break
         return steps
@@ -340,7 +259,7 @@ class _Balancer:
         # The move is optional, so be cautious. Take the larger of the reported size and an estimate from the source's
         # used space, and require room for twice as much, because the replica may grow.
         size = max(view.sizes((group.key,)), view.nodes[source].size_of(group))
-        return _keeps_servers(view, group, source, target) and view.has_free_space(target, size, 2)
+        return keeps_servers(view, group, source, target) and view.has_free_space(target, size, 2)
 
     def _is_settled(self, node: int) -> bool:
         """Return False if one of the chunkserver's copysets has a membership change that no step accounts for.
@@ -354,7 +273,7 @@ class _Balancer:
         return self._settled[node]
 
 
-def _replace(view: ClusterView, group: CopysetView, old: int, target: int, why: str) -> Step:
+def plan_move(view: ClusterView, group: CopysetView, old: int, target: int, why: str) -> Step:
     """Return the step that replaces member `old` with `target`.
 
     If `old` is the leader, return a leader transfer instead, so that writes do not have to wait for an election. The
@@ -375,7 +294,7 @@ def _keeps_zones(view: ClusterView, group: CopysetView, old: int, target: int) -
     return len(zones | {view.nodes[target].zone}) >= min(group.zones, len(zones | {view.nodes[old].zone}))
 
 
-def _keeps_servers(view: ClusterView, group: CopysetView, old: int, target: int) -> bool:
+def keeps_servers(view: ClusterView, group: CopysetView, old: int, target: int) -> bool:
     """Return whether the copyset spans at least as many machines after the move as before it."""
 
     def count(members: Iterable[int]) -> int:
@@ -384,7 +303,7 @@ def _keeps_servers(view: ClusterView, group: CopysetView, old: int, target: int)
     return count({*group.members, target} - {old}) >= count(group.members)
 
 
-def _has_all_replicas(view: ClusterView, group: CopysetView) -> bool:
+def has_all_replicas(view: ClusterView, group: CopysetView) -> bool:
     return len(group.members) >= group.replicas and all(
         m in view.nodes and not view.nodes[m].offline and m not in group.lost for m in group.members
     )

@@ -104,23 +104,18 @@ def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> No
 def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: int) -> list[Step]:
     """Plan about `limit` transfers in one pool. `count` has the leaders of each chunkserver, and is updated."""
     steps: list[Step] = []
-    # The sources that are not tried again in this run. `fewest` only serves to end the search early.
+    # The sources that are not tried again in this run.
     exhausted: set[int] = set()
-    sources, fewest = _rank_sources(view, pool, count)
+    sources, fewest_on_target = _rank_sources(view, pool, count)
     while sources and len(steps) < limit:
         if (source := sources.pop()) in exhausted:
             continue
-        if _may_keep_leaders(view, source) and count[source] - fewest < 2:
+        if _may_keep_leaders(view, source) and count[source] - fewest_on_target < 2:
             # The other sources have no more leaders than this one, so they are balanced too.
             break
         chain, reached = _find_chain(view, pool, count, source)
         if not chain:
-            # Whatever a reached chunkserver can reach, this source can reach too, and none of that has two leaders
-            # fewer. A reached one with no more leaders than the source therefore has no useful chain either, unless it
-            # must give up its leaders regardless of the counts.
-            exhausted.update(
-                n for n in reached if n == source or (_may_keep_leaders(view, n) and count[n] <= count[source])
-            )
+            exhausted.update(_without_chain(view, count, source, reached))
             continue
         # The first chain may exceed the limit, because it could otherwise never run.
         if steps and len(steps) + len(chain) > limit:
@@ -134,20 +129,30 @@ def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: in
         # Each chunkserver within the chain gains one leader and loses another.
         count[source] -= 1
         count[chain[-1].target] += 1
-        sources, fewest = _rank_sources(view, pool, count)
+        sources, fewest_on_target = _rank_sources(view, pool, count)
     return steps
+
+
+def _without_chain(view: ClusterView, count: dict[int, int], source: int, reached: Iterable[int]) -> set[int]:
+    """Return the chunkservers for which a search is futile, after the one from `source` has `reached` others in vain.
+
+    For example, a source with 5 leaders has found nobody with 3 or fewer. One that it has reached can reach only the
+    same chunkservers, so if that one has at most 5 leaders, it has no useful chain either. The exception is one that
+    must give up its leaders regardless of the counts.
+    """
+    return {source, *(node for node in reached if _may_keep_leaders(view, node) and count[node] <= count[source])}
 
 
 def _rank_sources(view: ClusterView, pool: int, count: dict[int, int]) -> tuple[list[int], int]:
     """Return the chunkservers with the most urgent source last, and the fewest leaders of one that could take more."""
     # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
     sources = sorted(count, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
-    # `fewest` is taken only from chunkservers that could accept a leader, and is `most` if there is none. Counting
-    # another, such as a small disk that leads all of its few copysets (`load` is their number), would make every run
-    # search all copysets in vain.
+    # Only chunkservers that could accept a leader count as targets. Counting another, such as a small disk that leads
+    # all of its few copysets (`load` is their number), would make every run search all copysets in vain.
     most = max(count.values(), default=0)
     low = sorted((led, node) for node, led in count.items() if led <= most - 2 and led < view.load[node])
-    return sources, next((led for led, node in low if _can_take(view, pool, node)), most)
+    fewest_on_target = next((led for led, node in low if _can_take(view, pool, node)), most)
+    return sources, fewest_on_target
 
 
 def _can_take(view: ClusterView, pool: int, node: int) -> bool:

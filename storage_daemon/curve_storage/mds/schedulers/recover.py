@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from curve_storage.mds.schedulers.target_choice import choose_target
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "recover"
@@ -28,7 +29,7 @@ def recover(view: ClusterView) -> list[Step]:
         if not view.has_quorum(group):
             # Without a quorum the membership cannot be changed, so wait for members to return.
             continue
-        replaceable = (m for m in dead if view.target_for(group, set(group.members) - {m}))
+        replaceable = (m for m in dead if choose_target(view, group, set(group.members) - {m}))
         in_place = [m for m in dead if _can_recreate_in_place(view, group, m)]
         # Of several dead members, prefer one that has a replacement, and then one that can be recreated in place.
         old = dead[0] if len(dead) == 1 else next(replaceable, (in_place or dead)[0])
@@ -38,7 +39,7 @@ def recover(view: ClusterView) -> list[Step]:
                 view.add_step(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline"))
             )
             continue
-        target = view.target_for(group, remaining)
+        target = choose_target(view, group, remaining)
         if target:
             steps.append(
                 view.add_step(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
@@ -78,6 +79,6 @@ def find_stuck_recoveries(view: ClusterView) -> list[CopysetView]:
         # Temporary obstacles do not count: a target that is busy with another copy, or one that is a former member and
         # must first delete its old replica.
         anywhere = replace(group, stale_holders=frozenset())
-        if len(group.members) <= group.replicas and not free.target_for(anywhere, remaining):
+        if len(group.members) <= group.replicas and not choose_target(free, anywhere, remaining):
             result.append(group)
     return result

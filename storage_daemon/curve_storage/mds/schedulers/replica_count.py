@@ -7,6 +7,7 @@ while they are *idle*: with a leader, and with no other change in progress.
 
 from __future__ import annotations
 
+from curve_storage.mds.schedulers.target_choice import choose_target
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "replica"
@@ -19,7 +20,7 @@ def adjust_replica_counts(view: ClusterView) -> list[Step]:
         if not view.is_idle(group):
             continue
         if len(group.members) < group.replicas and view.has_quorum(group):
-            target = view.target_for(group, group.members)
+            target = choose_target(view, group, group.members)
             if target:
                 steps.append(
                     view.add_step(Step(group.key, StepKind.ADD_PEER, target, scheduler=NAME, why="too few replicas"))

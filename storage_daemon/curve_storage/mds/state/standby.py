@@ -25,9 +25,10 @@ from curve_storage.aio.repeat import repeat
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.watch import Change, replay
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, Unavailable
+from curve_storage.mds.state.cluster_state import is_partial_backup
 from curve_storage.mds.state.etcd_store import read_records
 from curve_storage.mds.state.records import PREFIX, RestoreRecord, decode
-from curve_storage.mds.state.tables import Tables, is_partial_backup
+from curve_storage.mds.state.tables import Tables
 from curve_storage.telemetry import logs, metrics
 
 _WATCHED = PREFIX.removesuffix("/").encode()

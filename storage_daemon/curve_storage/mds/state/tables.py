@@ -1,38 +1,19 @@
-"""The leader's in-memory copy of all records, and `ClusterState.commit`, the only way to change them.
+"""The in-memory copy of all records, with its indices. `cluster_state` changes it after etcd has committed a change.
 
-A change is first committed to etcd, conditional on this MDS being the leader, and only then applied in memory. If the
-outcome of a transaction is unknown, the state is abandoned: the leader resigns, and the next leader loads what etcd
-really contains.
-
-`records` defines the record types and their terms. In short, a *held* segment was replaced by a rollback and is kept
-for snapshots, a *freed* one is out of use, and a *hidden* snapshot exists only for the volumes that share its data. A
-volume's *facts* are the copy of its entry, snapshots and writer sessions that some copysets, its *homes*, keep for a
-restore of the metadata. An *entry* is the record of a volume or a directory. A volume is *deleted* while it is in the
-trash, and has the status DELETING once it has been deleted permanently.
+An *entry* is the record of a volume or a directory. A volume is *deleted* while it is in the trash, and has the status
+DELETING once it has been deleted permanently. A *hidden* snapshot exists only for the volumes that share its data.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from curve_storage.errors import (
-    Corruption,
-    CurveError,
-    InvalidArgument,
-    NewerVersion,
-    NotLeader,
-    ResourceExhausted,
-    Unavailable,
-)
-from curve_storage.mds.state.record_repair import repair
 from curve_storage.mds.state.records import (
     DELETING,
-    FIRST_ENTRY_ID,
     PREFIX,
     ROOT_ID,
     TRASH_ID,
@@ -55,12 +36,9 @@ from curve_storage.mds.state.records import (
     SegmentRecord,
     SessionRecord,
     SnapshotRecord,
-    decode,
-    encode,
 )
 from curve_storage.mds.state.segment_table import CopysetKey as CopysetKey
 from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
-from curve_storage.mds.state.store import MAX_CHANGES, Store
 from curve_storage.model.feature_level import OLDEST
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
@@ -82,12 +60,36 @@ def _is_deleted(record: EtcdRecord | None) -> bool:
 class Tables:
     """All records by ID, with secondary indices that `put` and `remove` keep up to date."""
 
+    # ---- Volumes
+
     entries: dict[int, EntryRecord] = field(default_factory=dict)
+    # The entry IDs in each directory, by name.
     children: dict[int, dict[str, int]] = field(default_factory=dict)
+    # By volume ID and session ID.
+    sessions: dict[int, dict[str, SessionRecord]] = field(default_factory=dict)
+    # For each volume, the copysets that keep a copy of its records (its *facts*) for a restore of the metadata.
+    homes: dict[int, HomeRecord] = field(default_factory=dict)
+    # The total size of the volumes outside the trash, by pool.
+    live_bytes: Tally[str] = field(default_factory=Tally)
+
+    # ---- Segments
+
     segments: dict[int, VolumeSegments] = field(default_factory=dict)
-    freed: dict[tuple[int, int], FreedSegmentRecord] = field(default_factory=dict)
-    # By volume ID and first chunk.
+    # Segments that a rollback has replaced and that are kept for snapshots, by volume ID and first chunk.
     held: dict[int, dict[int, HeldSegmentRecord]] = field(default_factory=dict)
+    # Segments that are out of use, by (volume ID, first chunk).
+    freed: dict[tuple[int, int], FreedSegmentRecord] = field(default_factory=dict)
+    # The number of present and held segments in each pool.
+    pool_segments: Tally[int] = field(default_factory=Tally)
+    # The number of allocated chunks in each copyset, and on each chunkserver.
+    chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
+    chunks_on: Tally[int] = field(default_factory=Tally)
+    # The parts of `chunks_in` and `chunks_on` that belong to deleted volumes, and so will not be written.
+    deleted_chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
+    deleted_chunks_on: Tally[int] = field(default_factory=Tally)
+
+    # ---- Snapshots and clones
+
     # By volume ID and number.
     snapshots: dict[int, dict[int, SnapshotRecord]] = field(default_factory=dict)
     # The (volume ID, number) of the snapshots that have each name, as their own or as that of their group.
@@ -96,56 +98,62 @@ class Tables:
     dependants: dict[tuple[int, int], dict[int, EntryRecord]] = field(default_factory=dict)
     # The volumes that are clones or have had a snapshot.
     layered: set[int] = field(default_factory=set)
-    # Those of them whose records, or whose clones, have changed. The snapshot cleaner removes what it has dealt with.
-    changed_layered: set[int] = field(default_factory=set, compare=False)
-    homes: dict[int, HomeRecord] = field(default_factory=dict)
-    # The entries whose facts may have changed. The fact recorder removes what it has dealt with.
-    changed_facts: set[int] = field(default_factory=set, compare=False)
-    sessions: dict[int, dict[str, SessionRecord]] = field(default_factory=dict)
+
+    # ---- Chunkservers and pools
+
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
+    # Increases whenever the address of a chunkserver changes.
+    address_version: int = 0
     pools: dict[int, PoolRecord] = field(default_factory=dict)
     # The pool that last had each name. It may have been deleted or renamed since.
     _pool_ids: dict[str, int] = field(default_factory=dict, compare=False)
     deleted_pools: dict[int, PoolRecord] = field(default_factory=dict)
+
+    # ---- Copysets
+
     copysets: dict[CopysetKey, CopysetRecord] = field(default_factory=dict)
+    # The copysets of each chunkserver.
     copysets_of: dict[int, set[CopysetKey]] = field(default_factory=dict)
-    filesystems: dict[int, FilesystemRecord] = field(default_factory=dict)
-    mounts: dict[int, MountRecord] = field(default_factory=dict)
-    counters: dict[str, int] = field(default_factory=dict)
-    cluster: ClusterRecord | None = None
-    restore: RestoreRecord | None = None
-    findings: dict[tuple[str, int], FindingRecord] = field(default_factory=dict)
-    level: int = OLDEST
-    """The cluster's feature level."""
-    schedulers: dict[str, bool] = field(default_factory=dict)
-    # The number of allocated chunks in each copyset.
-    chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
-    # The number of allocated chunks on each chunkserver.
-    chunks_on: Tally[int] = field(default_factory=Tally)
-    # The parts of `chunks_in` and `chunks_on` that belong to deleted volumes, and so will not be written.
-    deleted_chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
-    deleted_chunks_on: Tally[int] = field(default_factory=Tally)
+    # The copysets of each pool, as an ordered set.
+    pool_copysets: dict[int, dict[CopysetKey, None]] = field(default_factory=dict)
     # For each pool, the number of its copysets on each chunkserver.
     members_in: dict[int, Tally[int]] = field(default_factory=dict)
-    pool_copysets: dict[int, dict[CopysetKey, None]] = field(default_factory=dict)
     # Copysets with more or fewer members than their pool's replica count.
     wrong_replica_count: set[CopysetKey] = field(default_factory=set)
     # Copysets for which not every initial member has reported its replica yet.
     unestablished: set[CopysetKey] = field(default_factory=set)
     # Copysets that span fewer zones than their pool requires.
     zone_violations: set[CopysetKey] = field(default_factory=set)
-    pool_segments: Tally[int] = field(default_factory=Tally)
-    # The total size of the volumes outside the trash, by pool.
-    live_bytes: Tally[str] = field(default_factory=Tally)
-    # Increases whenever the address of a chunkserver changes.
-    address_version: int = 0
     # For each chunkserver, increases whenever the membership of one of its copysets changes.
     versions: Tally[int] = field(default_factory=Tally)
     # For each chunkserver, the value of `versions` at which its scatter width was last computed, and that width.
     _scatter_widths: dict[int, tuple[int, int]] = field(default_factory=dict, compare=False)
-    # If this is set, it receives the ID of each volume whose entry, snapshots or segments change.
+
+    # ---- File systems and the cluster
+
+    filesystems: dict[int, FilesystemRecord] = field(default_factory=dict)
+    mounts: dict[int, MountRecord] = field(default_factory=dict)
+    counters: dict[str, int] = field(default_factory=dict)
+    cluster: ClusterRecord | None = None
+    restore: RestoreRecord | None = None
+    # What a restore has left for an administrator to review, by kind and by the ID of the affected object.
+    findings: dict[tuple[str, int], FindingRecord] = field(default_factory=dict)
+    # The cluster's feature level.
+    level: int = OLDEST
+    # Whether an administrator has enabled or disabled each scheduler.
+    schedulers: dict[str, bool] = field(default_factory=dict)
+
+    # ---- Work lists. A change adds a volume, and the consumer removes it when it has dealt with it.
+
+    # For the snapshot cleaner: the `layered` volumes whose records, or whose clones, have changed.
+    changed_layered: set[int] = field(default_factory=set, compare=False)
+    # For the fact recorder: the entries whose record, snapshots or sessions have changed.
+    changed_facts: set[int] = field(default_factory=set, compare=False)
+    # For the space ledger, once it has set this: the volumes whose entry, snapshots or segments have changed.
     changed_volumes: set[int] | None = field(default=None, compare=False)
+
+    # ---- Changes
 
     def find(self, record: EtcdRecord) -> EtcdRecord | None:
         """Return the current in-memory version of `record`, looked up by its key, or None.
@@ -207,19 +215,7 @@ class Tables:
         self._note_change(record)
         match record:
             case EntryRecord():
-                # The difference is 1 if the volume enters the trash, and -1 if it leaves it.
-                if (change := _is_deleted(record) - _is_deleted(old)) and record.id in self.segments:
-                    self._count_deleted(self.segments[record.id].count_chunks().items(), change)
-                self.entries[record.id] = record
-                self.children.setdefault(record.parent, {})[record.name] = record.id
-                if not record.directory and record.parent != TRASH_ID:
-                    self.live_bytes[record.pool] += record.size
-                # `sn`, the snapshot number, is 0 unless the volume is a clone or has had a snapshot.
-                if record.sn:
-                    self.layered.add(record.id)
-                    self.changed_layered.add(record.id)
-                for source in record.sources:
-                    self.dependants.setdefault(source, {})[record.id] = record
+                self._index_entry(record, was_deleted=_is_deleted(old))
             case HeldSegmentRecord():
                 self.held.setdefault(record.segment.volume, {})[record.segment.first_chunk] = record
                 self.pool_segments[record.segment.pool] += 1
@@ -260,7 +256,23 @@ class Tables:
             case FindingRecord():
                 self.findings[record.kind, record.id] = record
 
+    def _index_entry(self, record: EntryRecord, *, was_deleted: bool) -> None:
+        if _is_deleted(record) != was_deleted and record.id in self.segments:
+            # The volume has entered or left the trash.
+            self._count_deleted(self.segments[record.id].count_chunks().items(), -1 if was_deleted else 1)
+        self.entries[record.id] = record
+        self.children.setdefault(record.parent, {})[record.name] = record.id
+        if not record.directory and record.parent != TRASH_ID:
+            self.live_bytes[record.pool] += record.size
+        # `sn`, the snapshot number, is 0 unless the volume is a clone or has had a snapshot.
+        if record.sn:
+            self.layered.add(record.id)
+            self.changed_layered.add(record.id)
+        for source in record.sources:
+            self.dependants.setdefault(source, {})[record.id] = record
+
     def _note_change(self, record: EtcdRecord) -> None:
+        """Add the volume of a record to the work lists of the fact recorder and the space ledger."""
         if isinstance(record, EntryRecord):
             self.changed_facts.add(record.id)
         elif isinstance(record, (SnapshotRecord, SessionRecord)):
@@ -543,192 +555,3 @@ class Tables:
     def address_of(self, chunkserver: int) -> str:
         record = self.chunkservers.get(chunkserver)
         return record.address if record else ""
-
-
-def is_partial_backup(restore: bytes) -> bool:
-    """Return whether an encoded `RestoreRecord` says that a backup has not been loaded completely.
-
-    The other records are then a mixture of the backup and the previous metadata, and can contradict each other.
-    """
-    try:
-        record = decode(RestoreRecord(id=0).key, restore)
-    # A corrupt record is repaired when it is loaded, like any other.
-    except Corruption:
-        return False
-    return isinstance(record, RestoreRecord) and record.loading
-
-
-class ClusterState:
-    """The records of one leadership term. Treat `tables` as read-only, and make all changes with `commit`.
-
-    Attributes:
-        refusal: The error with which requests fail because the records must not be served, or None.
-        commits: The number of transactions committed in this term.
-        surrendered: A restore has taken over the store in order to replace its contents.
-
-    Args:
-        current: Tables that are known to equal the store, so that `load` need not read it.
-    """
-
-    def __init__(self, store: Store, on_abandoned: Callable[[CurveError], None], current: Tables | None = None) -> None:
-        self._store = store
-        self._on_abandoned = on_abandoned
-        self._abandoned: CurveError | None = None
-        self.refusal: CurveError | None = None
-        self.commits = 0
-        self.surrendered = False
-        self._commits_in_flight = 0
-        # The counters to which `reserve` has applied its floor, and the next ID that each counter issues.
-        self._floored: set[str] = set()
-        self._next: dict[str, int] = {}
-        self._reserving = asyncio.Lock()
-        self._is_preloaded = current is not None
-        self.tables = current or Tables()
-
-    async def load(self) -> int:
-        """Load all records and return how many were read, repairing any that are corrupt on one etcd member.
-
-        Raises:
-            Corruption: No member has an intact copy of a record.
-            NewerVersion: A record needs a newer version of the MDS.
-        """
-        count = 0 if self._is_preloaded else await self._read_records()
-        self._next = dict(self.tables.counters)
-        return count
-
-    async def _read_records(self) -> int:
-        marker = RestoreRecord(id=0).key
-        prefixes = [PREFIX]
-        if any([key == marker and is_partial_backup(value) async for key, value in self._store.load(marker)]):
-            # The other records may contradict each other. These are all that a repeated restore needs.
-            prefixes = [f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/", marker]
-        count = 0
-        for prefix in prefixes:
-            async for key, value in self._store.load(prefix):
-                try:
-                    record = decode(key, value)
-                except (Corruption, NewerVersion) as damage:
-                    record = await repair(self._store, key, damage)
-                self.tables.put(record)
-                count += 1
-        return count
-
-    async def matches_store(self, *records: EtcdRecord) -> bool:
-        """Return False if etcd now holds a different version of any of these records, as after a restore of etcd."""
-        for record in records:
-            async for key, value in self._store.load(record.key):
-                if key == record.key and decode(key, value) != record:
-                    return False
-        return True
-
-    async def commit(self, *puts: EtcdRecord, delete: Iterable[EtcdRecord] = ()) -> None:
-        """Atomically store and delete up to `MAX_CHANGES` records. The change is durable when this returns.
-
-        Raises:
-            NotLeader: This MDS is no longer the leader, and nothing was changed.
-            Unavailable: The outcome is unknown, which ends the term, or the records must not be served.
-        """
-        deletes = list(delete)
-        if not puts and not deletes:
-            return
-        if len(puts) + len(deletes) > MAX_CHANGES:
-            raise ValueError(
-                f"cannot commit {len(puts) + len(deletes)} changes in one etcd transaction: the limit is {MAX_CHANGES}"
-            )
-        if self._abandoned is not None:
-            raise NotLeader(
-                "this MDS is giving up leadership", todo="Retry the request; the next leader will handle it"
-            )
-        self.check()
-        # Encode before sending, so that an encoding error cannot leave the outcome unknown.
-        encoded = {r.key: encode(r) for r in puts}
-        self._commits_in_flight += 1
-        try:
-            await self._store.commit(encoded, [r.key for r in deletes])
-        except NotLeader as error:
-            self.abandon(error)
-            raise
-        except (InvalidArgument, ResourceExhausted):
-            # etcd rejected the transaction, so nothing was changed.
-            raise
-        except CurveError as error:
-            self.abandon(error)
-            raise Unavailable(
-                f"etcd did not confirm the metadata change ({error.what}); it may or may not have been applied",
-                todo="Retry the request; all requests are safe to retry",
-            ) from error
-        # This includes cancellation, because the transaction may already have been sent.
-        except BaseException as error:
-            self.abandon(Unavailable(f"a metadata transaction was interrupted: {error!r}"))
-            raise
-        finally:
-            self._commits_in_flight -= 1
-        self.commits += 1
-        for record in puts:
-            self.tables.put(record)
-        for record in deletes:
-            present = self.tables.find(record)
-            if present is not None:
-                self.tables.remove(present)
-
-    async def commit_in_batches(self, puts: Sequence[EtcdRecord]) -> None:
-        """Store any number of records in order. After a failure, only some of the first ones may be stored."""
-        for start in range(0, len(puts), MAX_CHANGES):
-            await self.commit(*puts[start : start + MAX_CHANGES])
-
-    def refuse(self, error: CurveError) -> None:
-        """Stop serving these records: `check` and `commit` raise `error` from now on."""
-        self.refusal = self.refusal or error
-
-    async def surrender(self, error: CurveError) -> Store:
-        """Hand the store over to a restore, which overwrites it. Requests fail with `error` from now on.
-
-        The store is returned once the commits that are in flight have finished.
-        """
-        self.refusal = error
-        self.surrendered = True
-        while self._commits_in_flight:
-            await asyncio.sleep(0.01)
-        return self._store
-
-    def check(self) -> None:
-        """Raise an error if the metadata must not be served, because it is outdated or a backup is being loaded."""
-        if self.refusal is not None:
-            raise self.refusal
-
-    def abandon(self, error: CurveError) -> None:
-        """Reject all further commits, and notify the owner that this MDS must resign."""
-        if self._abandoned is None:
-            self._abandoned = error
-            self._on_abandoned(error)
-
-    async def skip(self, name: str, first: int) -> None:
-        """Advance a counter so that it never issues an ID below `first`."""
-        self._next[name] = max(self._next.get(name, 0), first)
-        await self.commit(CounterRecord(name=name, reserved=max(self.tables.counters.get(name, 0), first)))
-
-    async def reserve(self, name: str, count: int = 1, batch: int = 1000, floor: int = 0, minimum: int = 0) -> int:
-        """Reserve `count` consecutive IDs from a counter and return the first.
-
-        IDs are never issued twice. etcd stores only an upper bound, which is raised by `batch` at a time, and the next
-        leader continues from that bound. A leader change therefore leaves a gap.
-
-        There are two ways to make the counter jump ahead. `floor` applies only to the first call of a term that passes
-        one. Callers derive it from the wall time, to skip IDs that lost metadata may have issued, and applying it every
-        time would use up the batch and cost a write to etcd. `minimum` applies to every call that passes it, and is for
-        a caller that needs this particular ID to be at least that high.
-        """
-        start = FIRST_ENTRY_ID if name == "entry" else 1
-        if floor and name not in self._floored:
-            self._floored.add(name)
-            self._next[name] = max(self._next.get(name, start), floor)
-        while True:
-            first = max(self._next.get(name, start), minimum)
-            bound = self.tables.counters.get(name, start)
-            if first + count <= bound:
-                self._next[name] = first + count
-                return first
-            # Without the lock, a lower bound could overwrite a higher one.
-            async with self._reserving:
-                if self.tables.counters.get(name, start) == bound:
-                    await self.commit(CounterRecord(name=name, reserved=max(bound, first) + max(batch, count)))

@@ -25,7 +25,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.schedulers import copyset_balance
+from curve_storage.mds.schedulers import relocation
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.topology import pending_moves
 from curve_storage.mds.topology.registry import check_fits_pool
@@ -112,7 +112,7 @@ class AdminStates:
                 todo=f"Start it. If its disk is permanently lost: curve pool abandon {shell_word(record.pool)}",
             )
         view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
-        immovable = copyset_balance.find_immovable(view, record.id)
+        immovable = relocation.find_immovable(view, record.id)
         if not immovable:
             return
         kind = "chunkserver" if record.kind == BLOCK else "metaserver"

@@ -9,7 +9,7 @@ newest stamp that is durable in etcd. Each chunkserver stores the mark on its di
 The metadata lists the terms that led to it, with the first stamp of each. A mark that does not fit this list comes from
 a history that the metadata lacks, and the MDS then refuses to serve.
 
-A new leader does not serve volumes until enough chunkservers have presented matching marks.
+A new leader does not serve volumes until enough chunkservers have presented matching marks (see `confirmation`).
 
 A mark also lists the chunkservers and the pools. A restore thereby learns of those that were added after the backup,
 even if all their disks are down.
@@ -29,7 +29,6 @@ reported.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -40,6 +39,7 @@ from curve_storage.errors import CurveError, NoSpace, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import Transport
 from curve_storage.mds.state.records import CounterRecord
+from curve_storage.mds.topology.confirmation import MAX_WITNESSES, Confirmation
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
@@ -56,18 +56,6 @@ If etcd loses only changes that were made after the last increment, that is not 
 """
 KEPT_TERMS = 512
 """The number of recent leadership terms that the cluster record lists."""
-MAX_WITNESSES = 32
-"""The most chunkservers that a new MDS leader waits for to confirm that its metadata is up to date.
-
-A sample suffices, because every online chunkserver knows the newest metadata version.
-"""
-FULL_CONFIRMATION_TIMEOUT = 1.0
-"""Seconds for which a new MDS leader insists that all chunkservers (up to `MAX_WITNESSES`) confirm its metadata.
-
-After that, half of them suffice, and after the grace period one does. Once all of them count as offline, none is
-needed, so that new disks can join. This trades certainty for availability. Marks are still checked afterwards, so a
-chunkserver that reports late can stop the MDS until the metadata is settled.
-"""
 STAMP_JUMP = 1 << 20
 """How far the metadata version jumps in order to exceed every version that lost metadata may have reached.
 
@@ -156,7 +144,7 @@ class MetadataVersionGuard:
     ) -> None:
         self._context = context
         self._transport = transport
-        self._on_confirmed = on_confirmed
+        self._confirmation = Confirmation(context, on_confirmed)
         self._get_restore_status = get_restore_status
         self._foreign_clusters: dict[str, float] = {}
         """When a disk that belongs to another cluster last contacted this MDS, by the ID of that cluster."""
@@ -171,15 +159,8 @@ class MetadataVersionGuard:
         self._mark = NO_MARK
         self._mark_commits = -1
         """The value of `ClusterState.commits` for which `_mark` was computed."""
-        self._witnesses: set[int] = set()
-        """The chunkservers that have confirmed in this term that they have seen no newer metadata."""
         self._saw_unknown_disks = False
         """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
-        self._new: set[int] = set()
-        """Chunkservers that first registered in this term, and so cannot have seen newer metadata."""
-        self._checked_at = float("-inf")
-        self._confirmation = asyncio.Event()
-        self._waiting = asyncio.Lock()
 
     # ---- Incrementing the metadata version
 
@@ -225,12 +206,12 @@ class MetadataVersionGuard:
         therefore waits until those count as offline, and requires a majority to have accepted this one.
         """
         config = self._context.config
-        if not self._confirmation.is_set():
+        if not self._confirmation.is_confirmed:
             return False
         age = self._context.clock.monotonic() - self._context.monitor.started
-        known = self._known()
-        most = 2 * len(self._witnesses & known) > len(known)
-        return most and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
+        witnesses, known = self._confirmation.count()
+        has_majority = 2 * witnesses > known
+        return has_majority and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
 
     async def _settle(self) -> None:
         """Declare this metadata authoritative, by raising its version above any that lost metadata may have reached.
@@ -257,7 +238,7 @@ class MetadataVersionGuard:
         state = self._context.state
         tables = self._context.tables
         assert tables.cluster is not None
-        if not (self._begun and self._confirmation.is_set()):
+        if not (self._begun and self._confirmation.is_confirmed):
             return NO_MARK
         if self._mark_commits != state.commits:
             in_use = (record.id for record in tables.chunkservers.values() if record.admin != RETIRED)
@@ -302,9 +283,8 @@ class MetadataVersionGuard:
             elif is_from_lost_history(cluster.terms, newest, mark, cluster.settled):
                 self._refuse(f"chunkserver {chunkserver} has seen later changes")
         self._context.state.check()
-        if witness and chunkserver not in self._witnesses:
-            self._witnesses.add(chunkserver)
-            self._check_confirmation()
+        if witness:
+            self._confirmation.add_witness(chunkserver)
 
     def _remember_topology(self, mark: MetadataMark) -> None:
         # The mark in a registration has only the version.
@@ -354,12 +334,16 @@ class MetadataVersionGuard:
         """
         context = self._context
         assert context.tables.cluster is not None
-        # `mine` is true once any disk of this cluster has made contact, whether the metadata lists it or not.
-        while not ((mine := self._witnesses or self._saw_unknown_disks or self.latest) or self._foreign_clusters):
+        while not (self._has_heard_from_own_disk() or self._foreign_clusters):
             if context.clock.monotonic() - context.monitor.started >= context.config.heartbeat.grace:
                 break
             await asyncio.sleep(_POLL_INTERVAL)
-        return {*self._foreign_clusters, *([context.tables.cluster.cluster_id] if mine else ())}
+        own = {context.tables.cluster.cluster_id} if self._has_heard_from_own_disk() else set()
+        return own.union(self._foreign_clusters)
+
+    def _has_heard_from_own_disk(self) -> bool:
+        """Return whether any disk of this cluster has made contact, whether the metadata lists it or not."""
+        return self._confirmation.has_witness or self._saw_unknown_disks or self.latest > 0
 
     def lost_clusters(self) -> list[str]:
         """Return the IDs of the clusters whose metadata etcd appears to have lost.
@@ -378,7 +362,7 @@ class MetadataVersionGuard:
 
     def exclude_from_confirmation(self, chunkserver: int) -> None:
         """Note that a chunkserver has a new disk, so that it does not count when the metadata version is confirmed."""
-        self._new.add(chunkserver)
+        self._confirmation.exclude(chunkserver)
 
     def _refuse(self, why: str) -> None:
         """Stop serving and changing the metadata for the rest of the term, unless `serve_older_metadata` is set."""
@@ -418,30 +402,6 @@ class MetadataVersionGuard:
 
     # ---- Confirmation
 
-    def _needed(self, known: int, waited: float) -> int:
-        """Return how many `known` chunkservers must confirm the metadata, `waited` seconds after the election."""
-        all_of_them = min(known, MAX_WITNESSES)
-        beat = self._context.config.heartbeat
-        if waited < FULL_CONFIRMATION_TIMEOUT:
-            return all_of_them
-        if waited < beat.grace:
-            return (all_of_them + 1) // 2
-        return min(known, 1) if waited < beat.offline_after else 0
-
-    def _known(self) -> set[int]:
-        """Return the chunkservers that could have seen newer metadata: all but the retired and the new ones."""
-        servers = self._context.tables.chunkservers.values()
-        return {record.id for record in servers if record.admin != RETIRED} - self._new
-
-    def _check_confirmation(self) -> None:
-        if self._confirmation.is_set() or self._context.tables.restore is not None:
-            return
-        self._checked_at = self._context.clock.monotonic()
-        known = self._known()
-        if len(self._witnesses & known) >= self._needed(len(known), self._checked_at - self._context.monitor.started):
-            self._confirmation.set()
-            self._on_confirmed()
-
     async def wait_confirmed(self, timeout: float) -> None:
         """Wait until enough chunkservers have confirmed that they have seen no newer metadata than etcd holds.
 
@@ -450,33 +410,18 @@ class MetadataVersionGuard:
         """
         context = self._context
         context.state.check()
-        if timeout == 0:
-            self._check_confirmation()
-        elif not self._confirmation.is_set():
-            # Thousands of calls may wait here. Only the first in the queue polls, and they leave it one at a time, so
-            # that they do not stall the event loop.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None if math.isinf(timeout) else timeout), self._waiting:
-                    await self._poll_confirmation()
-            context.state.check()
-        if self._confirmation.is_set():
+        await self._confirmation.wait(timeout)
+        context.state.check()
+        if self._confirmation.is_confirmed:
             return
         if context.tables.restore is not None:
             raise self.restore_in_progress_error()
-        known = self._known()
+        witnesses, known = self._confirmation.count()
         raise Unavailable(
             "this MDS has just become leader and cannot confirm that its metadata is up to date: only "
-            f"{len(self._witnesses & known)} of {len(known)} chunkservers have reported",
+            f"{witnesses} of {known} chunkservers have reported",
             todo="Start the chunkservers that are down",
         )
-
-    async def _poll_confirmation(self) -> None:
-        while not self._confirmation.is_set() and self._context.state.refusal is None:
-            if self._context.clock.monotonic() - self._checked_at >= _POLL_INTERVAL:
-                self._check_confirmation()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_INTERVAL):
-                    await self._confirmation.wait()
 
     async def request_reports(self) -> None:
         """Request an immediate heartbeat from a sample of chunkservers, because idle ones may wait several seconds."""

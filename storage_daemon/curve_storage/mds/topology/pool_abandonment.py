@@ -22,7 +22,7 @@ from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.pool_space import PoolSpace
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import DELETING, EntryRecord, EtcdRecord, PoolRecord
+from curve_storage.mds.state.records import DELETING, ChunkServerRecord, EntryRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.topology.pool_deletion import finish_deletion
@@ -161,15 +161,18 @@ async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
     """Retire the pool's chunkservers that are down or have failed, and hold no copyset of another pool."""
     tables = context.tables
     members = context.members_of_pool(pool)
-    # A disk that was not being drained may be used again if it returns (`may_return`). The MDS normally refuses a disk
-    # that was reverted to an older copy of itself, which it detects with `kept_ms`; see `disk_rollback`. None of this
-    # disk's data is needed any more, so that value is reset.
-    lost = [
-        replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
-        for record in tables.chunkservers.values()
-        if record.admin != RETIRED
-        and (record.place == pool.place or record.id in members)
-        and all(key[0] == pool.id for key in tables.copysets_of.get(record.id, ()))
-        and local_disks.describe_failure(context.monitor, record.id, context.clock.monotonic())
-    ]
-    await context.state.commit_in_batches(lost)
+
+    def is_lost(record: ChunkServerRecord) -> bool:
+        belongs_to_pool = record.place == pool.place or record.id in members
+        if record.admin == RETIRED or not belongs_to_pool:
+            return False
+        has_other_copysets = any(pool_id != pool.id for pool_id, _ in tables.copysets_of.get(record.id, ()))
+        now = context.clock.monotonic()
+        return not has_other_copysets and bool(local_disks.describe_failure(context.monitor, record.id, now))
+
+    def retire(record: ChunkServerRecord) -> ChunkServerRecord:
+        # A disk that was not being drained may be used again if it returns. None of its data is needed any more, so it
+        # may even be an older copy of itself. Resetting `kept_ms`, its last known age, turns off the check for that.
+        return replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
+
+    await context.state.commit_in_batches([retire(each) for each in tables.chunkservers.values() if is_lost(each)])

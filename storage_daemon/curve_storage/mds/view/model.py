@@ -15,7 +15,6 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import NamedTuple
 
 from curve_storage.mds.state.records import BLOCK, Place, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
@@ -23,11 +22,6 @@ from curve_storage.mds.view import capacity
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import TiB
 
-_PENALTIES_PER_TIER = 4
-"""The number of penalties after which a chunkserver is a worse target than one that shares a zone or server.
-
-A chunkserver gets a penalty for each failed attempt to join the copyset, and one if it is low on space.
-"""
 _NOMINAL_REPLICA = 1 / 256
 """The fraction of an average disk that each replica counts as, in addition to its data, when targets are ranked."""
 
@@ -198,7 +192,7 @@ class ClusterView:
     # The number of copysets on each chunkserver once all steps have finished.
     load: dict[int, int] = field(default_factory=dict)
     copying: dict[int, int] = field(default_factory=dict)
-    # See `Operations.failed_attempts`.
+    # For each copyset, how often each chunkserver has failed to join it.
     failed_attempts: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)
     _by_place: dict[Place, list[ChunkServerView]] = field(default_factory=dict)
     _targets: dict[Place, ReplicaTargets] = field(default_factory=dict)
@@ -341,120 +335,6 @@ class ClusterView:
         """Return whether `replicas` more replicas of `size` bytes fit, in addition to those being copied there."""
         free = self.nodes[chunkserver_id].free
         return free is None or free >= size * (replicas + self.copying.get(chunkserver_id, 0))
-
-    def _is_too_small(self, chunkserver_id: int, size: int, chunks: int) -> bool:
-        """Return whether a disk cannot hold one more replica of `size` bytes and `chunks` chunks.
-
-        Both its free space and its allocated chunks must indicate this. Sizes are estimates, and by free space alone a
-        disk of the same size as a full one would never receive its last replica.
-        """
-        node = self.nodes[chunkserver_id]
-        if node.capacity is None or self.has_free_space(chunkserver_id, size, 1):
-            return False
-        # Estimate what its other replicas will take. `size / chunks` is the bytes per chunk of this copyset, which is
-        # assumed for all of the disk's chunks. Without chunks, each replica is assumed to be as large as this one.
-        held = (
-            size * node.chunks // chunks + size * self.copying.get(chunkserver_id, 0)
-            if chunks
-            else size * self.load[chunkserver_id]
-        )
-        return node.capacity < held + size
-
-    def target_for(self, group: CopysetView, remaining: Iterable[int]) -> int:
-        """Choose the chunkserver for a new replica alongside the `remaining` members, or return 0 if there is none.
-
-        The copyset must reach its required number of zones, so a zone is used twice only if the others suffice. Among
-        the eligible chunkservers, `TargetRank` decides. A disk that is too small is never chosen, because a full member
-        or learner blocks writes.
-        """
-        remaining_nodes = [self.nodes[m] for m in remaining if m in self.nodes]
-        used_zones = {node.zone for node in remaining_nodes}
-        used_servers = {node.server for node in remaining_nodes if node.server}
-        # A new zone is required if at least as many zones as replicas are missing. With three replicas in two zones,
-        # for example, the third replica needs a new zone only if the two others share one.
-        needs_new_zone = group.zones - len(used_zones) >= group.replicas - len(remaining_nodes)
-        # The size is only an estimate. The highest one lowers a target's rank, but only the lowest may rule it out.
-        size = max((max(node.per_copyset, node.size_of(group)) for node in remaining_nodes), default=0)
-        smallest_size = min((node.size_of(group) for node in remaining_nodes), default=0)
-        failures = self.failed_attempts.get(group.key, {})
-        targets = self.targets(group.place)
-        has_unused_zone = not targets.zones.keys() <= used_zones
-
-        def rank(node: ChunkServerView) -> TargetRank:
-            low_on_space = not self.has_free_space(node.id, size, 1)
-            penalties = failures.get(node.id, 0) + low_on_space
-            is_learner = node.id in group.learners
-            return TargetRank(
-                penalty_tier=0 if is_learner else penalties // _PENALTIES_PER_TIER,
-                zone_used=node.zone in used_zones,
-                server_used=node.server in used_servers,
-                needs_full_copy=not is_learner,
-                penalties=penalties,
-                low_on_space=low_on_space,
-                fullness=targets.fullness(node, self.stored(node.id), self.load[node.id]),
-                node=node.id,
-            )
-
-        if needs_new_zone and not has_unused_zone:
-            return 0
-        best: TargetRank | None = None
-        for _, chunkserver_id in targets.ranked:
-            node = self.nodes[chunkserver_id]
-            if (
-                (needs_new_zone and node.zone in used_zones)
-                or node.id in group.members
-                or node.id in group.stale_holders
-            ):
-                continue
-            found = rank(node)
-            if (
-                found.low_on_space
-                and found.needs_full_copy
-                and self._is_too_small(node.id, smallest_size, group.chunks)
-            ):
-                continue
-            if best is None or found < best:
-                best = found
-            if not (found.server_used or group.learners or found.penalties or (found.zone_used and has_unused_zone)):
-                # The targets are sorted by fullness, so a later one can win only by an earlier field of `TargetRank`.
-                # This one is already as good as possible in all of those, and there is no learner to prefer.
-                break
-        if best is None:
-            return 0
-        # Wait if a better target with enough space is merely busy with another copy.
-        if best.needs_full_copy and best.low_on_space:
-            busy = [
-                self.nodes[n]
-                for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.stale_holders}
-            ]
-            ranks = [rank(node) for node in busy if node.place == group.place and node.takes_replicas]
-            if any(
-                other < best and not other.low_on_space and not (needs_new_zone and other.zone_used) for other in ranks
-            ):
-                return 0
-        return best.node
-
-
-class TargetRank(NamedTuple):
-    """The sort key of a chunkserver as the target of a new replica. The lowest is the best.
-
-    Attributes:
-        penalty_tier: The penalties in coarse steps. After several, sharing a zone or server is better than having no
-            replica.
-        needs_full_copy: It is not a learner, which would already have most of the data.
-        penalties: The number of its failed attempts, plus one if it is low on space.
-        low_on_space: It appears to lack the free space for the replica.
-        fullness: See `ReplicaTargets.fullness`.
-    """
-
-    penalty_tier: int
-    zone_used: bool
-    server_used: bool
-    needs_full_copy: bool
-    penalties: int
-    low_on_space: bool
-    fullness: float
-    node: int
 
 
 class ReplicaTargets:

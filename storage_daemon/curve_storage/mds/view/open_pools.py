@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from curve_storage.errors import FailedPrecondition
+from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import BLOCK, PoolRecord
-from curve_storage.mds.state.tables import ClusterState
 from curve_storage.model.pool_names import split_pool_name
 from curve_storage.untrusted import shell_word
 

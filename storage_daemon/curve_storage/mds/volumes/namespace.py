@@ -18,6 +18,7 @@ that a higher charge fits, and holds that space until the change has been commit
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 
 import msgspec
 
@@ -345,8 +346,8 @@ class Namespace:
         entry = self.find(path, entry_id)
         if entry.id in (ROOT_ID, TRASH_ID):
             raise InvalidArgument("the root directory and the trash cannot be deleted", where=path, todo="")
-        inside = (entry.parent, entry.id) if entry.directory else (entry.parent,)
-        async with self._context.locks.hold(entry.id), self._directories.hold(*inside):
+        affected = (entry.parent, entry.id) if entry.directory else (entry.parent,)
+        async with self._context.locks.hold(entry.id), self._directories.hold(*affected):
             entry = self._reload(entry)
             if entry.directory:
                 if self._context.tables.children.get(entry.id):
@@ -417,25 +418,17 @@ class Namespace:
 
     async def recover(self, path: str, entry_id: int, *, target_path: str) -> EntryRecord:
         """Move a volume from the trash to `target_path`, or to its original path if that is empty."""
-        if entry_id:
-            entry = self.find("", entry_id)
-        else:
-            names = paths.split(path)
-            in_trash = self.lookup(names) if names[:1] == [paths.TRASH_NAME] else None
-            candidates = [in_trash] if in_trash is not None else self._deleted_from(path)
-            # The last one is chosen: the most recently deleted of those that are not purged yet.
-            candidates.sort(key=lambda e: (e.status != DELETING, e.deleted_ms))
-            if not candidates:
-                live = self.lookup(names)
-                if live is not None and not live.directory:
-                    # This is a retry of a recovery that has already succeeded.
-                    return live
-                raise NotFound(
-                    "no deleted volume had this path",
-                    where=path,
-                    todo="See what can be recovered: curve volume list --deleted",
-                )
-            entry = candidates[-1]
+        entry = self.find("", entry_id) if entry_id else self._find_deleted(path)
+        if entry is None:
+            live = self.lookup(paths.split(path))
+            if live is not None and not live.directory:
+                # This is a retry of a recovery that has already succeeded.
+                return live
+            raise NotFound(
+                "no deleted volume had this path",
+                where=path,
+                todo="See what can be recovered: curve volume list --deleted",
+            )
         target = target_path or entry.original_path
         if entry.parent != TRASH_ID:
             if not target_path or self._context.tables.path(entry) == target_path:
@@ -453,8 +446,7 @@ class Namespace:
             entry = self._reload(entry)
             if entry.parent != TRASH_ID:
                 return entry
-            # A request that needs space can purge the trash early. Its victims count as purged before they are
-            # DELETING.
+            # This includes a volume that has only been chosen for purging, because another request needs its space.
             if self._space.ledger.is_purged(entry):
                 raise FailedPrecondition(
                     "the volume is being permanently removed and cannot be recovered",
@@ -462,19 +454,36 @@ class Namespace:
                     todo="",
                 )
             self._check_target_free(parent, names[-1], target)
-            account = self._space.ledger.account(entry.id)
-            assert account is not None
-            # The charge rises from `account.charged` to the full size plus what the snapshots hold. A clone also takes
-            # over the charge for what it shares with deleted sources. The pool needs no new space for those `inherited`
-            # bytes.
-            growth = max(0, entry.size + account.held - account.charged)
-            inherited = self._space.ledger.inheritance_on_recovery(entry)
-            with self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id):
+            with self._reserve_for_recovery(entry):
                 changed = msgspec.structs.replace(
                     entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0
                 )
                 await self._context.state.commit(changed)
             return changed
+
+    def _find_deleted(self, path: str) -> EntryRecord | None:
+        """Return the volume at a path in the trash, or else the one that was last deleted from `path`.
+
+        Volumes that are not purged yet take precedence.
+        """
+        names = paths.split(path)
+        if names[:1] == [paths.TRASH_NAME] and (in_trash := self.lookup(names)) is not None:
+            return in_trash
+        newest_first = reversed(self._deleted_from(path))
+        return max(newest_first, key=lambda each: each.status != DELETING, default=None)
+
+    def _reserve_for_recovery(self, entry: EntryRecord) -> AbstractContextManager[None]:
+        """Reserve the space by which a volume's charge rises when it leaves the trash.
+
+        In the trash, a volume is charged only what it stores. Afterwards it is charged its full size, plus what it
+        stores only for its snapshots (`held`).
+        """
+        account = self._space.ledger.account(entry.id)
+        assert account is not None
+        growth = max(0, entry.size + account.held - account.charged)
+        # A clone takes over the charge for what it shares with deleted volumes, so those bytes need no new space.
+        inherited = self._space.ledger.inheritance_on_recovery(entry)
+        return self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id)
 
     async def purge(self, older_than_ms: int) -> int:
         """Mark for removal the volumes deleted at least `older_than_ms` ago, and return their number."""
@@ -489,10 +498,12 @@ class Namespace:
         """
         tables = self._context.tables
         async with self._context.locks.hold(entry.id):
-            now = tables.entries.get(entry.id)
-            if now is None or (now.parent, now.deleted_ms) != (TRASH_ID, entry.deleted_ms) or now.status == DELETING:
+            current = tables.entries.get(entry.id)
+            if current is None or current.status == DELETING:
                 return False
-            await self._context.state.commit(msgspec.structs.replace(now, status=DELETING))
+            if current.parent != TRASH_ID or current.deleted_ms != entry.deleted_ms:
+                return False
+            await self._context.state.commit(msgspec.structs.replace(current, status=DELETING))
             return True
 
     # ---- Modification
