@@ -24,6 +24,9 @@ HOST = "127.0.0.1"
 MDS_COUNT = 3
 DEFAULT_DISK_SIZE = 4 * GiB
 NODE = "playground"
+"""The node of the volume host, and so of all attached volumes and mounts."""
+SERVER_ON_NODE = 3
+"""The number of the chunkserver and the metaserver that are on NODE. Each other number has a node of its own."""
 PORTS = range(21000, 32000)
 LOG_SEGMENT = 16 * MiB
 """The size of each file of a server's write-ahead log."""
@@ -278,7 +281,7 @@ class PlaygroundLayout:
         # The chunkservers of local pools come last, and the name of each pool includes its node.
         if kind == "chunkserver" and n > self.state.chunkservers:
             return split_pool_name(self.state.local_pools[n - self.state.chunkservers - 1])[1]
-        return f"server{n}"
+        return NODE if n == SERVER_ON_NODE else f"server{n}"
 
     def _chunkserver(self, n: int) -> dict[str, Any]:
         files = {"size": self.state.disk_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}

@@ -92,7 +92,7 @@ def test_rolling_upgrade_raises_no_alert(site: Site, prometheus: Prometheus) -> 
 
 
 def test_dead_disk_raises_its_alerts(site: Site, prometheus: Prometheus) -> None:
-    offline = firing("CurveDiskOffline", disk=site.disk_id("chunkserver3"), node="server3")
+    offline = firing("CurveDiskOffline", disk=site.disk_id("chunkserver3"), node="playground")
     check_alerts(prometheus, faults.dead_disk(site, "chunkserver3"), firing("CurveDiskFailing"), offline)
 
 

@@ -104,7 +104,7 @@ def test_crashed_chunkserver(site: Site, admin: Administrator) -> None:
 
 def test_dead_disk(site: Site, admin: Administrator) -> None:
     with faults.dead_disk(site, "chunkserver3"):
-        admin.expect_cause(f"Disk {site.disk_id('chunkserver3')} on node server3 has failed.", 9)
+        admin.expect_cause(f"Disk {site.disk_id('chunkserver3')} on node playground has failed.", 9)
 
 
 def test_slow_disk(site: Site, admin: Administrator) -> None:
