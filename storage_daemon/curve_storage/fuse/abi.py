@@ -159,7 +159,7 @@ INTERRUPT_BIT: Final = 1
 IN_HEADER: Final = Struct("<IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen (8 bytes), padding
 IN_HEADER_START: Final = Struct("<IIQQ")  # len, opcode, unique, nodeid: all that most requests need
 IN_HEADER_CALLER: Final = Struct("<III")  # uid, gid, pid: after IN_HEADER_START
-OUT_HEADER: Final = Struct("<IiQ")  # len, error (negative errno), unique
+OUT_HEADER: Final[Struct] = Struct("<IiQ")  # len, error (negative errno), unique
 ATTR: Final = Struct("<3Q3q10I")  # ino size blocks a/m/ctime, a/m/ctimensec mode nlink uid gid rdev blksize flags
 ATTR_OUT_HEAD: Final = Struct("<QII")  # attr_valid, attr_valid_nsec, dummy; an ATTR follows
 ENTRY_OUT_HEAD: Final = Struct("<QQQQII")  # nodeid generation entry_valid attr_valid and their nsecs; an ATTR follows
@@ -170,7 +170,7 @@ INIT_OUT: Final = Struct(
 )  # The fields of INIT_IN, then max_background congestion max_write time_gran max_pages map_align flags2 depth
 IO_IN: Final = Struct("<QQIIQII")  # READ and WRITE: fh, offset, size, read/write flags, lock_owner, flags, padding
 IO_IN_START: Final = Struct("<QQI")  # fh, offset, size
-WRITE_REPLY: Final = Struct("<IiQII")  # OUT_HEADER, size written, padding
+WRITE_REPLY: Final[Struct] = Struct("<IiQII")  # OUT_HEADER, size written, padding
 SETATTR_IN: Final = Struct("<IIQQQqqqIIIIIIII")  # valid pad fh size lock_owner a/m/ctime a/m/cnsec mode - uid gid -
 OPEN_IN: Final = Struct("<II")  # flags, open_flags
 OPEN_OUT: Final = Struct("<QIi")  # fh, open_flags, backing_id
