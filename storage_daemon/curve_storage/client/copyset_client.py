@@ -279,14 +279,14 @@ class CopysetClient:
         If the attempt fails, the caller retries the request with `call`.
         """
 
-        def landed(reply: Reply | None, error: BaseException | None) -> None:
+        def on_outcome(reply: Reply | None, error: BaseException | None) -> None:
             self._untrack(pending)
             if reply is not None:
                 self._record_success(pending)
             on_done(reply, error)
 
         pending.sent_at = self._monotonic()
-        pending.future = outcome = ReplyCallback(landed)
+        pending.future = outcome = ReplyCallback(on_outcome)
         self._pending[pending] = None
         self._channel(pending.address).begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome)
 
@@ -360,18 +360,17 @@ class CopysetClient:
         pending.future = None
         pending.attempts += 1
         self.retries += 1
+        if isinstance(error, _LeaderChanged):
+            # This client has ended the attempt itself, and the route already names the new target.
+            return
         decision = classify_error(error)
-        # Count the attempts that have failed with Corruption.
-        pending.corruption_errors += isinstance(error, Corruption)
-        if isinstance(error, Corruption) and pending.corruption_errors < MAX_CORRUPTION_ATTEMPTS:
-            # Retry, because the server is repairing the corrupt block from another replica.
-            decision = RetryDecision.WAIT
+        if isinstance(error, Corruption):
+            pending.corruption_errors += 1
+            if pending.corruption_errors < MAX_CORRUPTION_ATTEMPTS:
+                # The server is repairing the corrupt block from another replica.
+                decision = RetryDecision.WAIT
         match decision:
-            # This client has ended the attempt itself, and the route already names the new target. The error is an
-            # Unavailable, so this case must come first, or it would count as a failed connection to the server.
-            case _ if isinstance(error, _LeaderChanged):
-                return
-            # A snapshot was taken. `pack` learns its number from the error, so the next attempt needs no pause.
+            # A snapshot was taken. The header encoder learns its number from the error, so no pause is needed.
             case RetryDecision.REPEAT:
                 return
             case RetryDecision.FAIL:
@@ -386,13 +385,7 @@ class CopysetClient:
             case RetryDecision.REDIRECT:
                 await self._follow_redirect(pending, error)
             case RetryDecision.SEARCH:
-                if isinstance(error, DeadlineExceeded):
-                    self._health.record_timeout(pending.address)
-                elif isinstance(error, Unavailable):
-                    self._health.record_connection_failure(pending.address)
-                else:
-                    # The server answered, but may no longer hold the copyset, so force a refresh of the member list.
-                    pending.route.refreshed_at = float("-inf")
+                self._record_failure(pending, error)
                 await self._find_leader(pending, error)
             case RetryDecision.AUTHENTICATE:
                 self._recheck_leader(pending)
@@ -402,6 +395,15 @@ class CopysetClient:
                 if not isinstance(error, (NoSpace, StoreReadOnly)):
                     self._recheck_leader(pending)
                 await self._wait(pending, error, str(error))
+
+    def _record_failure(self, pending: PendingRequest, error: CurveError) -> None:
+        if isinstance(error, DeadlineExceeded):
+            self._health.record_timeout(pending.address)
+        elif isinstance(error, Unavailable):
+            self._health.record_connection_failure(pending.address)
+        else:
+            # The server answered, but may no longer hold the copyset.
+            _expire_members(pending.route)
 
     def _recheck_leader(self, pending: PendingRequest) -> None:
         """Search for the leader if the same request keeps being rejected.
@@ -419,8 +421,8 @@ class CopysetClient:
         """Handle NotLeader. Return at once if it names a usable leader, and otherwise after a search for one."""
         leader = int(error.leader) if isinstance(error, NotLeader) and error.leader.isdigit() else 0
         if leader and leader not in pending.route.members:
-            # The leader is a member that this client does not know, so force a refresh of the member list.
-            pending.route.refreshed_at = float("-inf")
+            # The leader is a member that this client does not know.
+            _expire_members(pending.route)
         if self._router.redirect(pending.route, pending.member_id, leader):
             # Members with outdated information can name each other, so limit the redirects in a row.
             pending.redirects += 1
@@ -436,11 +438,8 @@ class CopysetClient:
         """Search for the leader. Return at once if another usable one is found, and otherwise after a backoff."""
         await asyncio.wait({self._router.search(pending.route, self._pool)})
         leader = pending.route.leader
-        if (
-            leader
-            and leader != pending.member_id
-            and not self._health.is_avoided(pending.route.members.get(leader, ""))
-        ):
+        is_another_leader = leader != 0 and leader != pending.member_id
+        if is_another_leader and not self._health.is_avoided(pending.route.members.get(leader, "")):
             pending.redirects = 0
             return
         asked = f"asked {self._server_kind} {pending.member_id}: {error}" if pending.member_id else str(error)
@@ -487,12 +486,11 @@ class CopysetClient:
             if pending.future is None or pending.future.done() or age < SLOW_AFTER:
                 continue
             leader = pending.route.leader
-            # A later request has already found the new leader. Otherwise the attempt keeps waiting, but counts against
-            # the server's health, and a search starts in the background. If that finds another leader,
-            # `_on_route_changed` ends the attempt.
             if leader and leader != pending.member_id:
+                # A later request has already found the new leader.
                 self._redirect_attempt(pending)
                 continue
+            # The attempt keeps waiting. If the search finds another leader, `_on_route_changed` ends it.
             self._health.record_timeout(pending.address)
             self._router.search(pending.route, self._pool)
             if age >= STALLED_AFTER:
@@ -517,3 +515,8 @@ class CopysetClient:
             future.set_exception(
                 _LeaderChanged(f"{pending.route} is led by {self._server_kind} {pending.route.leader} now")
             )
+
+
+def _expire_members(route: Route) -> None:
+    """Make the next search for the leader ask the MDS for the copyset's members."""
+    route.refreshed_at = float("-inf")

@@ -41,7 +41,7 @@ from curve_storage.volumehost.ipc.messages import (
     WithheldReply,
 )
 from curve_storage.volumehost.ipc.server import Reply
-from curve_storage.volumehost.worker import lifecycle
+from curve_storage.volumehost.worker import entry_point
 from curve_storage.volumehost.worker.lifecycle import Worker
 
 _log = logs.get("filesystem")
@@ -202,7 +202,7 @@ class FilesystemProcess(Worker):
 
 def main() -> None:
     allocator.reuse_large_buffers()
-    parser = lifecycle.create_parser("curve-fs", "Serves one mount of a file system.")
+    parser = entry_point.create_parser("curve-fs", "Serves one mount of a file system.")
     parser.add_argument("--filesystem", required=True, help="name of the file system")
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
     parser.add_argument("--path", required=True, help="mount point")
@@ -225,8 +225,8 @@ def main() -> None:
     parser.add_argument("--cache-size", type=int, default=0, help="size limit of the file cache in bytes")
     parser.add_argument("--cache-free", type=float, default=0.0, help="fraction of the disk that the cache leaves free")
     # A process that is started in advance has nothing more to preload than the imports of this module.
-    arguments = parser.parse_args(lifecycle.command_line(lambda: None))
-    lifecycle.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
+    arguments = parser.parse_args(entry_point.command_line(lambda: None))
+    entry_point.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))
 
 
 if __name__ == "__main__":

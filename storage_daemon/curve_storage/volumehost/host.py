@@ -295,17 +295,7 @@ class VolumeHost:
             attachment = self.attachments.get(volume_id)
             if attachment is None:
                 state = VolumeState(volume_id, path, epoch, backend, read_only, Phase.ATTACHING, shared=shared)
-                attachment = self.attachments[volume_id] = Attachment(self._context, state)
-                async with attachment.lock:
-                    try:
-                        await attachment.attach()
-                    except BaseException:
-                        self._forget_if_removed(attachment)
-                        raise
-                self._flusher.ensure_polling()
-                self._broken_volumes.ensure_running()
-                _log.info("attached a volume to this node", volume=volume_id, path=path, epoch=epoch, backend=backend)
-                return attachment
+                return await self._create_attachment(state)
             async with attachment.lock:
                 if self.attachments.get(volume_id) is not attachment:
                     # The volume was detached, or failed to attach, while this call waited for the lock.
@@ -318,7 +308,8 @@ class VolumeHost:
                     )
                 # With a newer epoch, the volume has moved to another node and come back, so the storage rejects the
                 # writes of the existing attachment. The next iteration creates a new one.
-                if not attachment.is_usable() or epoch > state.epoch > 0:
+                is_outdated = state.epoch != 0 and epoch > state.epoch
+                if not attachment.is_usable() or is_outdated:
                     await self._detach_locked(attachment, force=False)
                     continue
                 if state.backend is not backend or state.read_only != read_only:
@@ -330,6 +321,25 @@ class VolumeHost:
                 # Create the loop device again if it has been removed since the first call.
                 await attachment.bind()
                 return attachment
+
+    async def _create_attachment(self, state: VolumeState) -> Attachment:
+        attachment = self.attachments[state.volume_id] = Attachment(self._context, state)
+        async with attachment.lock:
+            try:
+                await attachment.attach()
+            except BaseException:
+                self._forget_if_removed(attachment)
+                raise
+        self._flusher.ensure_polling()
+        self._broken_volumes.ensure_running()
+        _log.info(
+            "attached a volume to this node",
+            volume=state.volume_id,
+            path=state.path,
+            epoch=state.epoch,
+            backend=state.backend,
+        )
+        return attachment
 
     async def detach(self, volume_id: int, *, force: bool) -> None:
         """Detach a volume if it is attached. Raises InUse if the device is mounted or open, unless `force` is set."""

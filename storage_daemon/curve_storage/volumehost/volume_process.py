@@ -38,7 +38,7 @@ from curve_storage.volumehost.ipc.messages import (
 )
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.state import StateStore
-from curve_storage.volumehost.worker import lifecycle
+from curve_storage.volumehost.worker import entry_point
 from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, RequestSource, Worker
 from curve_storage.volumehost.worker.memory_protection import protect_from_memory_pressure
 
@@ -251,7 +251,7 @@ class VolumeProcess(Worker):
 
 
 def parse_arguments(argv: list[str]) -> argparse.Namespace:
-    parser = lifecycle.create_parser("curve-volume", "Serves one volume of this node.")
+    parser = entry_point.create_parser("curve-volume", "Serves one volume of this node.")
     parser.add_argument("--volume-id", type=int, required=True)
     parser.add_argument("--path", default="", help="path of the volume, for messages and as the NBD export name")
     parser.add_argument("--epoch", type=int, default=0, help="attach epoch; 0 means the current epoch")
@@ -275,8 +275,8 @@ def _preload() -> None:
 
 
 def main(process_type: type[VolumeProcess] = VolumeProcess) -> None:
-    arguments = parse_arguments(lifecycle.command_line(_preload))
-    lifecycle.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: process_type(arguments))
+    arguments = parse_arguments(entry_point.command_line(_preload))
+    entry_point.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: process_type(arguments))
 
 
 if __name__ == "__main__":

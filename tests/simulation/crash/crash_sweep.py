@@ -315,7 +315,7 @@ def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool =
     bad = []
     if file is not None:
         data = file.read_blocking(0, SPAN * BLOCK_SIZE)
-        bad = file.verify(0, data)
+        bad = file.find_bad_blocks(0, data)
     # A torn header proves nothing about blocks that were never written: those may have to be fetched from a peer.
     lost = [block for block in bad if (chunk, block) in state.blocks]
     if lost and not may_be_bad:

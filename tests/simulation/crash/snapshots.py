@@ -225,7 +225,7 @@ def _read_file(copyset: Copyset, file: int) -> list[bytes]:
     bad = []
     if (opened := copyset.chunks.get(file)) is not None:
         data = opened.read_blocking(0, len(data))
-        bad = opened.verify(0, data)
+        bad = opened.find_bad_blocks(0, data)
     data, bad = copyset.deferred.overlay(file, 0, data, bad)
     return [content(0) if at in bad else bytes(data[at * BLOCK_SIZE : (at + 1) * BLOCK_SIZE]) for at in range(SPAN)]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from curve_storage.block.client.segment_lookup import SegmentLookup
 from curve_storage.block.client.shared_volume import SharedVolume
-from curve_storage.block.client.volume import BlockVolume
 from curve_storage.mds.restore import volumes
 from curve_storage.mds.restore.inventory import VolumeTraces
 from curve_storage.mds.state.records import EntryRecord
@@ -24,7 +24,7 @@ def takeover_skips_the_fence(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A node of a shared volume remembers that a segment is unallocated", SHARED_VOLUMES, "segments")
 def shared_reads_trust_unallocated_segments(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(BlockVolume, "_segment_for_read", lambda self, index: self._segment(index, allocate=False))
+    patch.setattr(SegmentLookup, "for_read", lambda self, index: self.get(index, allocate=False))
 
 
 @mutation("The MDS grants a delayed request for ownership", SHARED_VOLUMES, "delayed request")

@@ -197,13 +197,13 @@ def late_requests_are_applied(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Checksums are not compared when a block is read", COPYSET)
 def checksums_are_not_compared(patch: pytest.MonkeyPatch) -> None:
-    original = ChunkFile.verify
+    original = ChunkFile.find_bad_blocks
 
     def check(self: ChunkFile, offset: int, data: Any) -> list[int]:
         original(self, offset, data)
         return []
 
-    patch.setattr(ChunkFile, "verify", check)
+    patch.setattr(ChunkFile, "find_bad_blocks", check)
 
 
 @mutation("A lost sector of the checksum table counts as unwritten blocks", COPYSET)

@@ -181,10 +181,10 @@ def test_data_process_saves_no_plaintext_for_its_successor(tmp_path: Path, is_sh
     run_scenario(scenario, encrypted=True)
     old, new = processes
     request = (4096).to_bytes(4, sys.byteorder).ljust(4096, b"s")
-    old._facts = SimpleNamespace(supports_resend=False)
+    old._fuse_parameters = SimpleNamespace(supports_resend=False)
     old._save_requests(SimpleNamespace(give_up_unanswered=lambda: [request]))
     assert [b"s" * 16 in each.read_bytes() for each in tmp_path.iterdir()] == [False]
-    assert new._take_saved_requests() == [request]
+    assert new._takeover_files.take_requests(new._cipher) == [request]
 
 
 @encrypted
@@ -224,7 +224,7 @@ async def create_apart_from_homes(admin: Administrator, path: str) -> tuple[int,
     (home,) = admin.tables.homes.values()
     writer = await admin.open(path)
     with unreachable(*home.copysets):
-        await writer._segment(0, allocate=True)
+        await writer._lookup.get(0, allocate=True)
     await writer.close()
     await admin.write(path, "abc.")
     return home.volume, home.copysets

@@ -202,7 +202,7 @@ def test_writes_to_an_older_segment_survive_the_return_of_a_newer_one_that_was_g
     async def allocate_in(admin: Administrator, key: tuple[int, int]) -> None:
         writer = await admin.open("/v")
         with unreachable(*(admin.tables.copysets.keys() - {key})), suppress(FailedPrecondition):
-            await writer._segment(0, allocate=True)
+            await writer._lookup.get(0, allocate=True)
         await writer.close()
 
     async def scenario(admin: Administrator) -> None:
@@ -250,7 +250,7 @@ def test_snapshot_that_only_a_skipped_copyset_has_recorded_returns_with_it(rollb
         writer = await admin.open("/v")
         # The data goes to other copysets than the facts.
         with unreachable(first, second):
-            await writer._segment(0, allocate=True)
+            await writer._lookup.get(0, allocate=True)
         await writer.close()
         await admin.write("/v", "aaa.")
         with unreachable(first):

@@ -434,7 +434,7 @@ async def test_writer_that_misses_the_restore_loses_no_write_to_a_segment_withou
     await admin.create("/v", "....")
     backup = admin.back_up_metadata()
     writer = await admin.open("/v")
-    await writer._segment(1, allocate=True)
+    await writer._lookup.get(1, allocate=True)
     writer._session._renewal.cancel()
     await admin.restore_metadata(backup)
     await writer.write(GiB, b"a" * BLOCK_SIZE)

@@ -39,7 +39,7 @@ from curve_storage.volumehost.ipc.messages import (
     WorkerStage,
 )
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
-from curve_storage.volumehost.worker import lifecycle
+from curve_storage.volumehost.worker import entry_point, lifecycle
 from tests.unit.volumehost.fakes import FakeDataProcess
 
 TIMEOUT = 30.0
@@ -63,7 +63,7 @@ class FailingWorker(lifecycle.Worker):
         arguments.append(f"--facts={msgspec.json.encode(FACTS).decode()}")
         if standby:
             arguments.append("--standby")
-        super().__init__(lifecycle.create_parser("test", "").parse_args(arguments), "the mount", "/mnt")
+        super().__init__(entry_point.create_parser("test", "").parse_args(arguments), "the mount", "/mnt")
 
     async def _open(self) -> None:
         await self.may_open.wait()

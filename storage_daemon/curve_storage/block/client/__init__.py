@@ -6,7 +6,7 @@ even if it was retried.
 - `volume`: the public interface.
 - `shared_volume`: a volume that is attached to several nodes, one of which may write at a time.
 - `session`: the writer's identity and capability token, which the MDS issues.
-- `segment_map`, `split`: the mapping from byte ranges to chunks.
+- `segment_map`, `segment_lookup`, `split`: the mapping from byte ranges to chunks.
 - `range_lock`: ordering for writes of partial blocks.
 - `cipher`: the encryption of blocks.
 - `throttle`: IOPS and bandwidth limits.

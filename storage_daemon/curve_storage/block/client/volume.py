@@ -18,9 +18,6 @@ attached elsewhere, and a *generation*, which rises each time that it is opened 
 
 Whole-block writes and discards take the range lock in shared mode. They do not wait for each other, but never run
 between the read and the write of a partial block, which would undo them. Reads take no lock.
-
-A *shared* volume is attached to several nodes, of which only the current *owner* may write. Each node's `SharedVolume`
-opens one `BlockVolume` for each epoch.
 """
 
 from __future__ import annotations
@@ -29,12 +26,12 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.batching import MAX_BATCHED_LENGTH, BatchedRequest, BatchingDataPath, CompletionCallback
 from curve_storage.block.client.range_lock import RangeLock
-from curve_storage.block.client.segment_map import Chunks, SegmentMap
-from curve_storage.block.client.session import RENEW_TIMEOUT, VolumeSession, open_with_retries
+from curve_storage.block.client.segment_lookup import SegmentLookup
+from curve_storage.block.client.segment_map import SegmentMap
+from curve_storage.block.client.session import VolumeSession, open_with_retries
 from curve_storage.block.client.split import MAX_REQUEST, split_range, zeros
 from curve_storage.block.client.throttle import VolumeThrottle
 from curve_storage.client.cluster import Cluster
@@ -45,10 +42,8 @@ from curve_storage.errors import (
     CurveError,
     Fenced,
     InUse,
-    NotFound,
     OutOfRange,
     PermissionDenied,
-    Unauthenticated,
 )
 from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import logs
@@ -59,7 +54,6 @@ from curve_storage.wire.tickets import Ticket
 
 MAX_CONCURRENT_DISCARDS: Final = 16
 """How many chunks are discarded concurrently."""
-SEGMENT_TIMEOUT: Final = 5.0
 CLOSE_GRACE: Final = 10.0
 """Seconds for which `close` waits for requests in flight."""
 
@@ -93,7 +87,6 @@ class BlockVolume:
         self._stall = stall
         self._cipher = session.cipher
         self._data = BatchingDataPath(cluster, session, stall, timeout=timeout)
-        self._mds = cluster.mds
         # Only the writer allocates segments, so it can cache the fact that one is unallocated. A reader asks again.
         self._segments = SegmentMap(cluster.clock, exclusive=not session.read_only)
         self._range_lock = RangeLock()
@@ -107,6 +100,7 @@ class BlockVolume:
         session.on_volume = self._on_volume_update
         session.on_lost = self._on_session_lost
         self._calls = self._data.calls
+        self._lookup = SegmentLookup(cluster, session, self._segments, self._calls, stall)
         self._data.on_fenced = self._on_fenced
         self._on_volume_update(session.volume)
 
@@ -127,7 +121,7 @@ class BlockVolume:
         Args:
             epoch: The epoch that AttachVolume returned, or 0 for the current one. An outdated epoch raises Fenced.
             timeout: Seconds for which each operation is retried. None retries forever, as an attached volume should.
-            shared_node: This node's name, if this is one session of a `SharedVolume`.
+            shared_node: This node's name, if the volume is attached to several nodes (see `SharedVolume`).
         """
         session = VolumeSession(
             cluster.mds,
@@ -402,7 +396,7 @@ class BlockVolume:
     async def _read_piece(self, offset: int, length: int) -> memoryview:
         chunks = self._segments.get(offset >> _SEGMENT_SHIFT)
         if chunks is None:
-            chunks = await self._segment_for_read(offset >> _SEGMENT_SHIFT)
+            chunks = await self._lookup.for_read(offset >> _SEGMENT_SHIFT)
             if chunks is None:
                 return zeros(length)
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
@@ -428,7 +422,7 @@ class BlockVolume:
     async def _write_piece(self, offset: int, data: Buffer) -> None:
         chunks = self._segments.get(offset >> _SEGMENT_SHIFT)
         if chunks is None:
-            chunks = await self._segment(offset >> _SEGMENT_SHIFT, allocate=True)
+            chunks = await self._lookup.get(offset >> _SEGMENT_SHIFT, allocate=True)
             assert chunks is not None
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
         if self._cipher is not None:
@@ -441,7 +435,7 @@ class BlockVolume:
         for start, size in split_range(first, last - first, CHUNK_SIZE):
             chunks = self._segments.get(start >> _SEGMENT_SHIFT)
             if chunks is None:
-                chunks = await self._segment(start >> _SEGMENT_SHIFT, allocate=False)
+                chunks = await self._lookup.get(start >> _SEGMENT_SHIFT, allocate=False)
             if chunks is None:
                 continue
             group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
@@ -495,92 +489,8 @@ class BlockVolume:
     async def _zero_edge(self, offset: int, end: int) -> None:
         """Write zeros to the unaligned edge of a discarded range, without allocating a segment for it."""
         for start, size in split_range(offset, end - offset):
-            if await self._segment(start >> _SEGMENT_SHIFT, allocate=False) is not None:
+            if await self._lookup.get(start >> _SEGMENT_SHIFT, allocate=False) is not None:
                 await self._write_unaligned(start, zeros(size))
-
-    # ---- Segment lookup
-
-    async def _segment_for_read(self, index: int) -> Chunks | None:
-        """Look up a segment that is not cached.
-
-        Another node may have written to a shared volume just before this read, even if this one still considers itself
-        the owner. Only a lookup that begins now can show that the segment is unallocated.
-        """
-        if self._session.shared_node:
-            return await self._load_segment(index, False)
-        return await self._segment(index, allocate=False)
-
-    async def _segment(self, index: int, *, allocate: bool) -> Chunks | None:
-        """Return the chunks of a segment, or None if it is unallocated. Concurrent lookups share one MDS request."""
-        known = self._segments.get(index)
-        if known is not None or (not allocate and self._segments.is_known_unallocated(index)):
-            return known
-        loading = self._segments.loading
-        task = loading.get((index, allocate))
-        if task is None:
-            task = asyncio.get_running_loop().create_task(self._load_segment(index, allocate))
-            loading[index, allocate] = task
-            task.add_done_callback(lambda _task: loading.pop((index, allocate), None))
-        try:
-            # Other requests may wait for the same lookup, so the cancellation of this one must not end it.
-            return await asyncio.shield(task)
-        except asyncio.CancelledError:
-            # If `close` has cancelled the lookup itself, report that the volume is closed. The caller's own task has
-            # not been cancelled.
-            if task.cancelled() and self._calls.fatal_error is not None:
-                raise self._calls.fatal_error from None
-            raise
-
-    async def _load_segment(self, index: int, allocate: bool) -> Chunks | None:
-        """Fetch or allocate a segment, retrying while the MDS is unavailable."""
-        session = self._session
-        # The key identifies this wait in the stall monitor, which reports what I/O is waiting for.
-        key = self._calls.next_key()
-        backoff = Backoff(0.02, 2.0)
-        deadline = self._calls.deadline()
-        try:
-            while True:
-                if self._calls.fatal_error is not None:
-                    raise self._calls.fatal_error
-                generation = session.generation
-                try:
-                    reply = await self._mds.namespace.GetSegment(
-                        mds_pb2.GetSegmentRequest(
-                            volume_id=session.volume_id,
-                            offset=index * SEGMENT_SIZE,
-                            allocate=allocate,
-                            session=session.id,
-                            epoch=session.epoch,
-                        ),
-                        timeout=SEGMENT_TIMEOUT,
-                    )
-                    chunks = self._segments.store(index, reply)
-                    if chunks is not None or not allocate:
-                        return chunks
-                    error = CurveError(
-                        "the MDS did not allocate the requested segment", where=self.path, todo="See the log of the MDS"
-                    )
-                except (Fenced, NotFound, Unauthenticated) as lost:
-                    # This may be permanent, or the MDS may only have lost the session, as after a restore. Renewing it
-                    # shows which.
-                    error = lost
-                except CurveError as failed:
-                    if not failed.retryable:
-                        raise
-                    error = failed
-                if isinstance(error, (Fenced, NotFound, Unauthenticated)):
-                    await self._renew(generation)
-                what = f"the MDS to {'allocate' if allocate else 'describe'} a segment: {error}"
-                await self._calls.pause(key, backoff.next(), deadline, what, error)
-        finally:
-            self._stall.done(key)
-
-    async def _renew(self, generation: int) -> None:
-        try:
-            await self._session.renew_or_reopen(generation, RENEW_TIMEOUT)
-        except CurveError as error:
-            if not error.retryable:
-                raise
 
     # ---- Session callbacks
 

@@ -266,9 +266,9 @@ class Attachment(SupervisedProcess):
         return device
 
     def _keeper_entry(self) -> KeeperEntry:
-        """Return what the keeper stores with the descriptor. `facts` are the negotiated FUSE parameters."""
+        """Return what the keeper stores with the descriptor."""
         return KeeperEntry(
-            facts=self._session_facts,
+            facts=self._fuse_parameters,
             volume_id=self.volume_id,
             mount=str(self._mount_point),
             generation=self.state.generation,
@@ -423,11 +423,18 @@ class Attachment(SupervisedProcess):
             InUse: The device is mounted or open, and `force` is not set.
             CurveError: A step failed or timed out. The attachment is intact unless `is_removing` is set.
         """
-        if self.is_removing:
-            await self._tear_down()
-            return
+        if not self.is_removing and await self._detach_loop_device(force=force):
+            if not force:
+                await self._check_no_nbd_clients()
+            await self._unmount_file(force=force)
+        await self._tear_down()
+
+    async def _detach_loop_device(self, *, force: bool) -> bool:
+        """Detach the loop device, while the data process can still write back its cache.
+
+        If the device is busy or does not answer, raise the error, or with `force` return False.
+        """
         try:
-            # The loop device goes first, while the data process can still write back its cache.
             if (device := await self.loop_device()) is not None:
                 busy_timeout = 0.2 if force else 2.0
                 await self._loop_detacher.detach(
@@ -436,29 +443,34 @@ class Attachment(SupervisedProcess):
         except (InUse, Unavailable):
             if not force:
                 raise
-            await self._tear_down()
+            return False
+        return True
+
+    async def _check_no_nbd_clients(self) -> None:
+        if self.state.backend is not Backend.NBD or self.process is None:
             return
-        process = self.process if self.state.backend is Backend.NBD and not force else None
-        if process is not None and await process.has_nbd_clients(timeout=self._context.config.watchdog):
+        if await self.process.has_nbd_clients(timeout=self._context.config.watchdog):
             raise InUse(
                 "cannot detach the volume: clients are connected to its NBD socket",
                 where=self.path,
                 todo="Disconnect them first",
             )
+
+    async def _unmount_file(self, *, force: bool) -> None:
         # The data process exits when the mount is removed, and must not be replaced then.
         await self.stop_supervising()
-        if self._find_mount() is not None:
-            try:
-                await unmount(self._mount_point, lazy=False, deadline=PROBE_TIMEOUT)
-            except InUse:
-                if not force:
-                    self._supervise()
-                    raise
-            except (CurveError, OSError) as error:
-                # Unlike InUse, such an error leaves it open whether the mount is gone, so the attachment cannot be
-                # kept. Continuing is safe, because the loop device is gone and no data is left to write.
-                self._log.warning("failed to unmount a volume's file; removing it lazily", reason=str(error))
-        await self._tear_down()
+        if self._find_mount() is None:
+            return
+        try:
+            await unmount(self._mount_point, lazy=False, deadline=PROBE_TIMEOUT)
+        except InUse:
+            if not force:
+                self._supervise()
+                raise
+        except (CurveError, OSError) as error:
+            # Unlike InUse, such an error leaves it open whether the mount is gone, so the attachment cannot be kept.
+            # Continuing is safe, because the loop device is gone and no data is left to write.
+            self._log.warning("failed to unmount a volume's file; removing it lazily", reason=str(error))
 
     async def _tear_down(self) -> None:
         """Remove every part of the attachment, in an order in which no step waits for a process that has exited.

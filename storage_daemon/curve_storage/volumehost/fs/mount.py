@@ -198,7 +198,7 @@ class FileMount(SupervisedProcess):
         return state.generation, arguments
 
     def _keeper_entry(self) -> KeeperEntry:
-        return KeeperEntry(facts=self._session_facts)
+        return KeeperEntry(facts=self._fuse_parameters)
 
     def _needs_process(self) -> bool:
         return super()._needs_process() and not (self._directory / FINISHED).exists()

@@ -4,9 +4,9 @@ The keeper holds the descriptor of the FUSE connection, so that each new data pr
 
 A data process is replaced in one of two ways. In a *takeover*, it has died, and a new one continues its connection. In
 a *live upgrade*, the new one first opens the volume on *standby* while the old one still serves. To *adopt* a process
-is to supervise one that an earlier volume host has started. The *facts* of a connection are the parameters that FUSE
-has negotiated, which every later process needs. The *warm spare* is a process that has already imported its code and
-waits for its arguments, which makes a takeover fast.
+is to supervise one that an earlier volume host has started. The *warm spare* is a process that has already imported its
+code and waits for its arguments, which makes a takeover fast. Every later process needs the parameters that FUSE
+negotiated with the first one, which messages carry in the field `facts`.
 
 Two rules explain most of the order of the steps. The kernel aborts a connection when the last copy of its
 descriptor is closed, so the keeper must have a copy before a process that may hold the last one is killed. And a
@@ -22,6 +22,7 @@ from abc import ABC, abstractmethod
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +87,29 @@ class UpgradeResult:
     stall: float
 
 
+class _RestartDelay:
+    """Decides how long to wait before the next data process is started, so that a crash loop slows down."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._backoff = Backoff(0.1, 5.0)
+        self._started_at = clock.monotonic()
+
+    def on_start(self) -> None:
+        self._started_at = self._clock.monotonic()
+
+    def after_exit(self, *, was_serving: bool) -> float:
+        if was_serving and self._clock.monotonic() - self._started_at > _MIN_STABLE_SECONDS:
+            self._backoff.reset()
+            return 0.0
+        delay = self._backoff.next()
+        # The first replacement starts at once, because applications are waiting for it.
+        return delay if self._backoff.attempts > 1 else 0.0
+
+    def after_failed_start(self) -> float:
+        return self._backoff.next()
+
+
 def _adoption_rank(process: DataProcess) -> int:
     """Return a number that is lowest for the process that a new volume host should keep."""
     preferred = [WorkerStage.SERVING, WorkerStage.OPENING, WorkerStage.STANDBY]
@@ -133,7 +157,7 @@ class SupervisedProcess(ABC):
         self._mount_point = mount_point
         self.where = where
         self._keeper_key = keeper_key
-        self._session_facts: SessionParameters | None = None
+        self._fuse_parameters: SessionParameters | None = None
         # Why the volume or mount has failed permanently, after which no data process is started for it.
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
@@ -197,7 +221,7 @@ class SupervisedProcess(ABC):
     @property
     def _lacks_resend(self) -> bool:
         """Whether the FUSE connection is known to lose the requests in flight when its data process is killed."""
-        return self._session_facts is not None and not self._session_facts.supports_resend
+        return self._fuse_parameters is not None and not self._fuse_parameters.supports_resend
 
     @property
     def _graceful_stop_timeout(self) -> float:
@@ -205,7 +229,7 @@ class SupervisedProcess(ABC):
 
     def _observe(self, report: Report) -> None:
         if report.facts is not None:
-            self._session_facts = report.facts
+            self._fuse_parameters = report.facts
 
     def _spawn(self, descriptor: int | None, *, takeover: bool, standby: bool = False) -> DataProcess:
         """Start a new data process for this volume or mount.
@@ -220,8 +244,8 @@ class SupervisedProcess(ABC):
             arguments.append("--takeover")
         if standby:
             arguments.append("--standby")
-        if self._session_facts is not None:
-            arguments += ["--facts", msgspec.json.encode(self._session_facts).decode()]
+        if self._fuse_parameters is not None:
+            arguments += ["--facts", msgspec.json.encode(self._fuse_parameters).decode()]
         return DataProcess.spawn(
             self._spare.program,
             arguments,
@@ -281,16 +305,20 @@ class SupervisedProcess(ABC):
         for process in found:
             # `sync_keeper` fetches the descriptor from the current process.
             self.process = process
-            while True:
-                try:
-                    await self.sync_keeper(await self._keeper.names())
-                except (CurveError, OSError) as error:
-                    # Wait for a keeper that is restarting. After any other error, try the next process.
-                    if getattr(error, "where", "") == str(self._keeper.path) and self._clock.monotonic() < until:
-                        await asyncio.sleep(0.2)
-                        continue
-                break
+            await self._try_sync_keeper(until)
         self.process = None
+
+    async def _try_sync_keeper(self, until: float) -> None:
+        """Call `sync_keeper`, waiting up to the time `until` for a keeper that is restarting. Ignore other errors."""
+        while True:
+            try:
+                await self.sync_keeper(await self._keeper.names())
+                return
+            except (CurveError, OSError) as error:
+                is_keeper_error = isinstance(error, CurveError) and error.where == str(self._keeper.path)
+                if not is_keeper_error or self._clock.monotonic() >= until:
+                    return
+            await asyncio.sleep(0.2)
 
     async def _recover_descriptor(self) -> bool:
         """Try to give the keeper process a FUSE descriptor back that it has lost, and return whether that succeeded.
@@ -312,14 +340,16 @@ class SupervisedProcess(ABC):
                         process.kill()
                         await process.wait_or_kill(STOP_TIMEOUT)
                     return True
-            try:
-                await probe("statfs", self._mount_point, deadline=3.0)
-            except DeadlineExceeded:
-                continue
-            except CurveError:
-                pass
-            # The probe did not hang, so the connection has ended or nothing is mounted there.
-            break
+            if not await self._is_mount_hanging():
+                # The connection has ended, or nothing is mounted there.
+                break
+        return False
+
+    async def _is_mount_hanging(self) -> bool:
+        try:
+            await probe("statfs", self._mount_point, deadline=3.0)
+        except CurveError as error:
+            return isinstance(error, DeadlineExceeded)
         return False
 
     def _on_report(self, report: Report) -> None:
@@ -349,55 +379,45 @@ class SupervisedProcess(ABC):
 
     async def _supervision_loop(self) -> None:
         """Monitor the data process, and replace it whenever it exits while one is still needed."""
-        clock = self._clock
-        backoff = Backoff(0.1, 5.0)
-        started_at = clock.monotonic()
-
-        async def watch_and_replace() -> None:
-            nonlocal started_at
-            process = self.process
-            if process is not None and process.alive:
-                # This returns when the process has exited, or has been killed because it stopped answering.
-                await process.watch(_PING_INTERVAL, self._config.watchdog, self._on_report)
-                if not self._needs_process():
-                    return
-                if self.is_host_stopping and process.was_terminated:
-                    # The node is shutting down. A replacement would miss the signal, and delay that until SIGKILL.
-                    self._log.info("data process was stopped together with the volume host", pid=process.pid)
-                    with idle():
-                        # Wait until this task is cancelled.
-                        await asyncio.Event().wait()
-                if process.alive:
-                    self._log.error(
-                        "killed data process has not exited; starting its replacement anyway", pid=process.pid
-                    )
-                # Back off only if processes keep exiting before, or just after, they begin to serve.
-                is_stable = clock.monotonic() - started_at > _MIN_STABLE_SECONDS
-                served = process.report.stage is WorkerStage.SERVING and is_stable
-                self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
-                self.process = None
-                if served:
-                    backoff.reset()
-                else:
-                    delay = backoff.next()
-                    # The first replacement starts at once, because applications are waiting for it.
-                    if backoff.attempts > 1:
-                        await asyncio.sleep(delay)
-            try:
-                started_at = clock.monotonic()
-                await self._take_over()
-            except (CurveError, OSError) as error:
-                self._log.error("failed to start a data process; retrying", reason=str(error))
-                await asyncio.sleep(backoff.next())
-
         await repeat(
             "data process supervision",
-            watch_and_replace,
+            partial(self._watch_and_replace, _RestartDelay(self._clock)),
             subject=self.where,
             interval=0,
             until=lambda: not self._needs_process(),
             log=self._log,
         )
+
+    async def _watch_and_replace(self, restart_delay: _RestartDelay) -> None:
+        process = self.process
+        if process is not None and process.alive:
+            # This returns when the process has exited, or has been killed because it stopped answering.
+            await process.watch(_PING_INTERVAL, self._config.watchdog, self._on_report)
+            if not self._needs_process():
+                return
+            await self._on_process_exit(process, restart_delay)
+        try:
+            restart_delay.on_start()
+            await self._take_over()
+        except (CurveError, OSError) as error:
+            self._log.error("failed to start a data process; retrying", reason=str(error))
+            await asyncio.sleep(restart_delay.after_failed_start())
+
+    async def _on_process_exit(self, process: DataProcess, restart_delay: _RestartDelay) -> None:
+        """Forget a process that has exited, and return when its replacement may start."""
+        if self.is_host_stopping and process.was_terminated:
+            # The node is shutting down. A replacement would miss the signal, and delay that until SIGKILL.
+            self._log.info("data process was stopped together with the volume host", pid=process.pid)
+            with idle():
+                # Wait until this task is cancelled.
+                await asyncio.Event().wait()
+        if process.alive:
+            self._log.error("killed data process has not exited; starting its replacement anyway", pid=process.pid)
+        delay = restart_delay.after_exit(was_serving=process.report.stage is WorkerStage.SERVING)
+        self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
+        self.process = None
+        if delay:
+            await asyncio.sleep(delay)
 
     async def _take_over(self) -> None:
         """Start a replacement data process on the FUSE connection that the keeper process has held open."""
@@ -413,7 +433,7 @@ class SupervisedProcess(ABC):
                 await self._on_connection_lost()
                 self._log.error(str(self._failure))
                 return
-            self._session_facts = msgspec.convert(blob, KeeperEntry).facts if isinstance(blob, dict) else None
+            self._fuse_parameters = msgspec.convert(blob, KeeperEntry).facts if isinstance(blob, dict) else None
         try:
             self.process = self._spawn(descriptor, takeover=True)
         finally:
@@ -438,6 +458,7 @@ class SupervisedProcess(ABC):
         """
         process = self.process
         if not self._keeper_key or process is None or not process.alive or process.report.facts is None:
+            # This is NBD, or no process has finished negotiating with the kernel yet.
             return
         if self._keeper_key not in names:
             descriptor = await process.fetch_descriptor(timeout=STOP_TIMEOUT)

@@ -1,18 +1,13 @@
-"""The life cycle and command line that all data processes share, and how they execute `ipc.messages`.
+"""The life cycle that all data processes share, and how they execute the volume host's control requests.
 
 The volume host starts each data process in its own session (setsid(2)), so that it outlives the host. The process
 passes through the stages opening, serving and stopping. During a live upgrade it waits in the stage standby after
 opening, until the host sends `Go`.
-SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it as `shutdown` describes.
+SIGINT stops it at once. SIGTERM comes when the node shuts down, and stops it once it is unused or stalled.
 
 A process that takes over a FUSE descriptor (`--takeover`) asks the kernel to resend the requests that its predecessor
-left unanswered. Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when it exits
-(`saved_requests`). After a crash nothing is saved, and the successor fails the lost requests by sending an error for
-every recent request ID. A *long-running* request, such as a wait for a lock, may be older than those, so each process
-keeps the IDs of such requests in a file while it serves.
-
-The *facts* of a connection are the parameters that FUSE has negotiated. A process is an *orphan* if the volume host
-that started it has exited before it began to serve.
+left unanswered. Before Linux 6.9 the kernel cannot do that, so the predecessor saves them (`TakeoverFiles`). A process
+is an *orphan* if the volume host that started it has exited before it began to serve.
 
 A request must not fail merely because its process is being replaced. The new process of an upgrade may fence the old
 one by opening the volume, so the host first sends `Prepare` to the old one. From then on, that process *withholds*
@@ -37,14 +32,12 @@ import os
 import select
 import signal
 import socket
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, assert_never
 
 import msgspec
-import uvloop
 
 from curve_storage import __version__
 from curve_storage.aio.repeat import loop_reports
@@ -77,9 +70,9 @@ from curve_storage.volumehost.ipc.messages import (
     WorkerStage,
 )
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
-from curve_storage.volumehost.supervisor.warm_spare import await_arguments, is_orphaned
-from curve_storage.volumehost.worker import saved_requests, shutdown
-from curve_storage.volumehost.worker.memory_protection import set_process_name
+from curve_storage.volumehost.supervisor.warm_spare import is_orphaned
+from curve_storage.volumehost.worker import shutdown
+from curve_storage.volumehost.worker.takeover_files import TakeoverFiles
 
 if TYPE_CHECKING:
     from curve_storage.fs.client.cipher import FileCipher
@@ -114,7 +107,11 @@ class Worker(ABC):
         self._stall_reason: str | None = f"opening {what}"
         self._error: CurveError | None = None
         self._session: FuseSession | None = None
-        self._facts = msgspec.json.decode(arguments.facts, type=SessionParameters) if arguments.facts else None
+        # What the kernel negotiated for the FUSE connection. Messages and the command line call it `facts`.
+        self._fuse_parameters = (
+            msgspec.json.decode(arguments.facts, type=SessionParameters) if arguments.facts else None
+        )
+        self._takeover_files = TakeoverFiles(arguments.control.parent)
         self._cipher: FileCipher | None = None
         """Encrypts the requests that are saved for the next process."""
         # Whether the process was started for an upgrade, and has not received `Go` yet.
@@ -190,33 +187,41 @@ class Worker(ABC):
     async def _terminate(self) -> None:
         """Keep serving while applications finish their writes and file systems are unmounted, and then stop."""
         _log.info(f"received SIGTERM; serving {self._what} until it is unused or stalled")
+        try:
+            await self._serve_until_unneeded()
+        finally:
+            # The volume host may have stopped this process for a successor meanwhile, or the connection may have ended.
+            if not self._is_exiting:
+                was_serving = self._stage is WorkerStage.SERVING
+                await self._stop()
+                if was_serving and self._is_last_holder():
+                    # No successor can get the descriptor, so the remaining requests must fail instead of hanging.
+                    self._end_connection()
+
+    async def _serve_until_unneeded(self) -> None:
         timer = shutdown.ShutdownTimer(self._clock.monotonic())
         statistics = None
-        try:
-            while self._stage is WorkerStage.SERVING:
-                report = self._report()
-                # Changed statistics show that requests have completed since the last iteration.
-                is_active = report.inflight > 0 or report.statistics != statistics
-                statistics = report.statistics
-                if reason := timer.reason_to_stop(
-                    self._clock.monotonic(),
-                    is_needed=is_active or self._is_mounted(),
-                    is_stalled=bool(report.stalled) or report.oldest >= _SLOW_REQUEST_SECONDS,
-                ):
-                    _log.info(f"stopped serving {self._what} after SIGTERM", reason=reason)
-                    break
-                await asyncio.sleep(_RETRY_INTERVAL)
-        finally:
-            # There is nothing to do if the volume host has stopped this process for a successor in the meantime, or if
-            # the connection has ended.
-            if self._stage is not WorkerStage.STOPPING and not self._finished.is_set():
-                is_serving = self._stage is WorkerStage.SERVING
-                await self._stop()
-                keeper = self._root / "keeper.sock"
-                # Without the keeper, no successor can get the descriptor, so the remaining requests must fail. If the
-                # keeper may be running, this is perhaps no shutdown of the node, and the connection stays.
-                if is_serving and _is_connection_alive(self._arguments.descriptor) and _is_refused(keeper):
-                    self._end_connection()
+        while self._stage is WorkerStage.SERVING:
+            report = self._report()
+            # Changed statistics show that requests have completed since the last iteration.
+            is_active = report.inflight > 0 or report.statistics != statistics
+            statistics = report.statistics
+            if reason := timer.reason_to_stop(
+                self._clock.monotonic(),
+                is_needed=is_active or self._is_mounted(),
+                is_stalled=bool(report.stalled) or report.oldest >= _SLOW_REQUEST_SECONDS,
+            ):
+                _log.info(f"stopped serving {self._what} after SIGTERM", reason=reason)
+                return
+            await asyncio.sleep(_RETRY_INTERVAL)
+
+    def _is_last_holder(self) -> bool:
+        """Return whether the FUSE connection is alive, and the keeper is certainly not running."""
+        return _is_connection_alive(self._arguments.descriptor) and _is_refused(self._root / "keeper.sock")
+
+    @property
+    def _is_exiting(self) -> bool:
+        return self._stage is WorkerStage.STOPPING or self._finished.is_set()
 
     async def _wait_as_orphan(self) -> None:
         """Hold the FUSE descriptor open without serving, because the volume host that started this process has exited.
@@ -271,55 +276,31 @@ class Worker(ABC):
 
     def _start_session(self, ops: Operations, on_end: Callable[[], None]) -> FuseSession:
         self._session = session = FuseSession(
-            self._arguments.descriptor, ops, clock=self._clock, parameters=self._facts,
+            self._arguments.descriptor, ops, clock=self._clock, parameters=self._fuse_parameters,
             on_negotiated=self._on_negotiated,
-            on_end=on_end, on_long_running=self._save_long_running,
+            on_end=on_end, on_long_running=self._takeover_files.save_long_running,
         )  # fmt: skip
         # The saved requests are removed from the disk even without a takeover. They then belong to an earlier
         # connection, and the session ignores them.
         session.start(
             takeover=self._arguments.takeover,
-            inherited=self._take_saved_requests(),
-            long_running=self._load_long_running(),
+            inherited=self._takeover_files.take_requests(self._cipher),
+            long_running=self._takeover_files.load_long_running(),
         )
         # The kernel sends INIT only once for each connection, so a successor uses the parameters of its command line.
-        if self._facts is not None:
-            self._on_negotiated(self._facts)
+        if self._fuse_parameters is not None:
+            self._on_negotiated(self._fuse_parameters)
         return session
-
-    def _take_saved_requests(self) -> list[bytes]:
-        try:
-            return saved_requests.take(self._arguments.control.parent, self._cipher)
-        except OSError as error:
-            _log.error("cannot read the requests that the previous data process saved; they fail", reason=str(error))
-            return []
-
-    def _load_long_running(self) -> list[int]:
-        try:
-            return saved_requests.load_long_running(self._arguments.control.parent)
-        except OSError as error:
-            _log.error("cannot read the IDs of long-running requests; their callers may hang", reason=str(error))
-            return []
-
-    def _save_long_running(self, request_ids: list[int]) -> None:
-        try:
-            saved_requests.save_long_running(self._arguments.control.parent, request_ids)
-        except OSError as error:
-            _log.error(
-                "cannot save the IDs of long-running requests; a crash would leave them hanging", reason=str(error)
-            )
 
     def _save_requests(self, session: FuseSession) -> None:
         """Save the unanswered requests for the successor, if the kernel cannot resend them."""
-        if self._facts is None or self._facts.supports_resend or not (requests := session.give_up_unanswered()):
+        if self._fuse_parameters is None or self._fuse_parameters.supports_resend:
             return
-        try:
-            saved_requests.save(self._arguments.control.parent, requests, self._cipher)
-        except OSError as error:
-            _log.error("cannot save the unanswered requests for the next data process; they fail", reason=str(error))
+        if requests := session.give_up_unanswered():
+            self._takeover_files.save_requests(requests, self._cipher)
 
-    def _on_negotiated(self, facts: SessionParameters) -> None:
-        self._facts = facts
+    def _on_negotiated(self, parameters: SessionParameters) -> None:
+        self._fuse_parameters = parameters
         self._mark_serving()
 
     def _mark_serving(self) -> None:
@@ -402,14 +383,13 @@ class Worker(ABC):
     def _resume(self) -> None:
         if self._session is None:
             return
-        is_exiting = self._finished.is_set() or self._stage is WorkerStage.STOPPING
         # The upgrade is cancelled, but a request has failed meanwhile and was left unanswered. Only a successor
         # receives it again, so this process exits after all, and the volume host replaces it.
         if self._session.withheld:
             self._exit_for_successor()
         # A process that is exiting must go on withholding, because the requests that it cancels belong to its
         # successor.
-        elif not is_exiting:
+        elif not self._is_exiting:
             self._session.withhold_errors = False
 
     def _count_withheld(self) -> WithheldReply:
@@ -444,7 +424,7 @@ class Worker(ABC):
             prepared=self._session is not None and self._session.withhold_errors,
             stalled=self._stall_reason,
             error=ErrorDetails.of(self._error) if self._error is not None else None,
-            facts=self._facts,
+            facts=self._fuse_parameters,
             hung_loops={loop.name: loop.stalled_seconds for loop in loop_reports() if loop.is_hung},
         )
         if (source := self._request_source()) is not None:
@@ -485,52 +465,3 @@ class RequestSource(Protocol):
     def statistics(self) -> SessionStatistics: ...
 
     def oldest_request_age(self) -> float: ...
-
-
-def create_parser(program: str, description: str) -> argparse.ArgumentParser:
-    """Return a parser with the arguments that all data processes accept."""
-    result = argparse.ArgumentParser(prog=program, description=f"{description} Started by curve-volumehost.")
-    result.add_argument("--read-only", action="store_true")
-    result.add_argument("--config", type=Path, help="client configuration")
-    result.add_argument("--control", type=Path, required=True, help="control socket to listen on")
-    result.add_argument("--descriptor", type=int, default=-1, help="inherited descriptor of /dev/fuse, mounted")
-    result.add_argument("--takeover", action="store_true", help="take over the descriptor from an earlier process")
-    result.add_argument(
-        "--standby", action="store_true", help="open, then wait for the volume host's signal to start serving"
-    )
-    result.add_argument("--facts", default="", help="parameters negotiated by FUSE_INIT, as JSON")
-    result.add_argument("--node", default="")
-    result.add_argument("--log-level", default="info")
-    return result
-
-
-def command_line(load: Callable[[], None]) -> list[str]:
-    """Return the command-line arguments of this data process.
-
-    A process that was started in advance (`--spare`) first calls `load` to import its code, and then waits for the
-    volume host to send the arguments.
-    """
-    if sys.argv[1:2] != ["--spare"]:
-        return sys.argv[1:]
-    load()
-    gc.collect()
-    found = await_arguments(int(sys.argv[2]))
-    if found is None:
-        sys.exit(0)
-    return found
-
-
-def serve(arguments: argparse.Namespace, component: str, name: str, create_worker: Callable[[], Worker]) -> None:
-    """Run a data process and exit with its status. `name` is the process name that `ps` shows."""
-
-    async def run() -> int:
-        return await create_worker().run()
-
-    set_process_name(name)
-    logs.configure(arguments.log_level, component, arguments.node)
-    if arguments.descriptor >= 0:
-        # Otherwise this process could, while exiting, wait forever for its own reply to the writes of an unmount.
-        shutdown.release_mounts_last()
-        os.set_blocking(arguments.descriptor, False)
-        os.set_inheritable(arguments.descriptor, False)
-    sys.exit(uvloop.run(run()))

@@ -55,7 +55,7 @@ class LocalReplicas:
         if chunk is None:
             return bytes(CRC_BYTES * count), b""
         data = chunk.read_blocking(request.offset, request.length)
-        if chunk.verify(request.offset, data):
+        if chunk.find_bad_blocks(request.offset, data):
             raise Corruption("bad here too")
         return chunk.entries(request.offset // BLOCK_SIZE, count), data
 

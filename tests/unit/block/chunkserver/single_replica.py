@@ -36,5 +36,5 @@ class Replica:
         opened = self.machine.chunks.get(chunk)
         assert opened is not None
         data = opened.read_blocking(0, blocks * BLOCK_SIZE)
-        assert opened.verify(0, data) == []
+        assert opened.find_bad_blocks(0, data) == []
         return bytes(data)

@@ -34,7 +34,7 @@ def content(chunk: ChunkFile, offset: int, length: int) -> tuple[bytes, list[int
     data = chunk.read_cached(offset, length)
     if data is None:
         data = chunk.read_blocking(offset, length)
-    bad = chunk.verify(offset, data)
+    bad = chunk.find_bad_blocks(offset, data)
     return bytes(data), bad
 
 
@@ -77,7 +77,7 @@ def test_large_read_reports_block_with_flipped_bit(tmp_path: Path) -> None:
     for number in (0, 31, 63):
         place = number * BLOCK_SIZE + 77
         data[place] ^= 4
-        assert chunk.verify(3 * BLOCK_SIZE, data) == [3 + number]
+        assert chunk.find_bad_blocks(3 * BLOCK_SIZE, data) == [3 + number]
         data[place] ^= 4
 
 

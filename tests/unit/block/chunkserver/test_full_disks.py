@@ -22,8 +22,9 @@ from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repai
 from curve_storage.block.chunkserver.integrity.verified_read import read, read_cached, read_into
 from curve_storage.block.chunkserver.space.admission import ChunkAdmission
 from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDrainer
+from curve_storage.block.chunkserver.space.notice import PLENTY
 from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
-from curve_storage.block.chunkserver.space.peer_space import PLENTY, OfflineMembers, SpaceNotices
+from curve_storage.block.chunkserver.space.peer_space import OfflineMembers, SpaceNotices
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Buffer, Membership
 from curve_storage.errors import ChunkNotExist, StoreReadOnly, Unavailable

@@ -47,10 +47,10 @@ def test_payload_is_readable_once_its_checksums_are_set(
         write.write()
         write.sync()
     found = chunk.read_blocking(BLOCK_SIZE, LENGTH)
-    assert not chunk.verify(BLOCK_SIZE, found) and found == bytes(LENGTH)
+    assert not chunk.find_bad_blocks(BLOCK_SIZE, found) and found == bytes(LENGTH)
     chunk.set_checksums(BLOCK_SIZE, write.reference)
     found = chunk.read_blocking(BLOCK_SIZE, LENGTH)
-    assert not chunk.verify(BLOCK_SIZE, found) and found == data
+    assert not chunk.find_bad_blocks(BLOCK_SIZE, found) and found == data
 
 
 def place(parts: Any, copyset: Any, number: int) -> Any:

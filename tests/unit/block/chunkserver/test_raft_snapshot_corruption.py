@@ -98,7 +98,7 @@ async def test_corrupt_block_on_peer_does_not_abort_snapshot_of_dropped_chunk(
     received = new.chunks.get(3)
     assert received is not None
     data = received.read_blocking(0, 3 * BLOCK_SIZE)
-    assert received.verify(0, data) == ([0] if lost else [])
+    assert received.find_bad_blocks(0, data) == ([0] if lost else [])
     assert bytes(data[BLOCK_SIZE:]) == block(13) + bytes(BLOCK_SIZE)
 
 
@@ -126,5 +126,5 @@ async def test_corrupt_block_does_not_prevent_replacing_dead_member(
     received = new.chunks.get(3)
     assert received is not None
     data = received.read_blocking(0, 3 * BLOCK_SIZE)
-    assert received.verify(0, data) == [0]
+    assert received.find_bad_blocks(0, data) == [0]
     assert bytes(data[BLOCK_SIZE:]) == block(13) + bytes(BLOCK_SIZE)

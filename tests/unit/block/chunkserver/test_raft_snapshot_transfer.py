@@ -244,7 +244,7 @@ async def test_corrupt_source_block_is_detected_at_receiver(tmp_path: Path, part
     await sink.commit(index)
     received = target.machine.chunks.get(1)
     assert received is not None
-    assert received.verify(0, received.read_blocking(0, 2 * BLOCK_SIZE)) == [1]
+    assert received.find_bad_blocks(0, received.read_blocking(0, 2 * BLOCK_SIZE)) == [1]
 
 
 async def test_snapshot_pieces_are_written_back_as_they_arrive(

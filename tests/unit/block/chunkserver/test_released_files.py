@@ -127,4 +127,4 @@ async def test_a_deleted_chunk_can_be_written_at_once(disk: Any, parts: Any) -> 
     machine = disk.load()
     chunk = machine.chunks.get(3)
     data = chunk.read_blocking(0, 8192)
-    assert not chunk.verify(0, data) and data == b"b" * 4096 + bytes(4096)
+    assert not chunk.find_bad_blocks(0, data) and data == b"b" * 4096 + bytes(4096)

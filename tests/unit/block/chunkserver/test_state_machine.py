@@ -44,7 +44,7 @@ def content(machine: Copyset, chunk_id: int, offset: int, length: int) -> bytes 
         assert chunk_id not in machine.chunks.missing_chunks
         return None
     data = chunk.read_blocking(offset, length)
-    assert chunk.verify(offset, data) == []
+    assert chunk.find_bad_blocks(offset, data) == []
     return bytes(data)
 
 
@@ -146,7 +146,7 @@ async def test_dropped_chunk_survives_restart_and_is_refilled(tmp_path: Path, pa
     chunk = machine.chunks.get(3)
     assert chunk is not None
     data = chunk.read_blocking(0, 2 * BLOCK_SIZE)
-    assert chunk.verify(0, data) == [0], "what was missed is known to be missing"
+    assert chunk.find_bad_blocks(0, data) == [0], "what was missed is known to be missing"
     machine.install(3, 0, [chunk_file.crc32c(block(3))], block(3))
     assert content(machine, 3, 0, 2 * BLOCK_SIZE) == block(3) + block(33)
     assert not disk.failures

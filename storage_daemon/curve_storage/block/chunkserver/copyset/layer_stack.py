@@ -133,14 +133,11 @@ class LayerStack:
             return -1
         return self.tier_start(len(self.layers) - 1, snapshots)
 
-    def owned_between(self, base: int, view: int) -> int:
-        """Return the mask of the blocks that are owned by layers born after the number `base` and up to `view`.
-
-        Here `base` is an older snapshot's number, and not the ordinary file. `view` may be PRESENT.
-        """
+    def owned_between(self, older: int, view: int) -> int:
+        """Return the mask of the blocks owned by the layers that `view` sees, but the older snapshot does not."""
         blocks = 0
         for layer in self.layers:
-            if base < layer.birth <= view:
+            if older < layer.birth <= view:
                 blocks |= layer.owned
         return blocks
 

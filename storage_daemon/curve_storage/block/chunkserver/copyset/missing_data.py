@@ -96,8 +96,8 @@ class MissingData:
         missing = block_bitmap.unpack(self.in_closed_files.pop(chunk.id, b""))
         for block in missing - chunk.bad:
             # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without
-            # its data. `verify` returns the blocks that fail.
-            if chunk.verify(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
+            # its data.
+            if chunk.find_bad_blocks(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
                 chunk.mark_bad([block])
         chunk.corrupted = chunk.bad - missing
 

@@ -143,7 +143,7 @@ class CopysetSource:
             data = chunk.read_cached(offset, length)
             if data is None:
                 data = await loop.run_in_executor(self._copyset.context.io, chunk.read_blocking, offset, length)
-            if bad := chunk.verify(offset, data):
+            if bad := chunk.find_bad_blocks(offset, data):
                 await self._try_repair(chunk.id, bad)
                 data = await loop.run_in_executor(self._copyset.context.io, chunk.read_blocking, offset, length)
             yield SnapshotPiece(name, DATA_START + offset, data)

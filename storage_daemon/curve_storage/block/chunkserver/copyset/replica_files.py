@@ -317,7 +317,7 @@ class ReplicaFiles:
         This blocks the event loop, so it is only for repairs. May raise DiskFailed.
         """
         offset = block * BLOCK_SIZE
-        return block in chunk.bad or bool(chunk.verify(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
+        return block in chunk.bad or bool(chunk.find_bad_blocks(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
 
     def install(self, chunk_id: int, first: int, checksums: Sequence[int], data: Buffer) -> int:
         """Replace bad blocks with another replica's copies, and return how many were replaced.

@@ -180,17 +180,16 @@ class ChunkFile:
             self.sn = sn
             self._bitmap[:] = raw[_HEADER.size : _CRC_AT]
             self.bad.update(self._inconsistent_blocks())
-        elif self._raw_table != _BLANK_TABLE or raw.count(0, 0, HEADER_SIZE) < HEADER_SIZE - 1:
+        elif not _is_blank_head(raw):
             # The header is corrupt. Checksums still verify their blocks, but nothing proves that the other blocks are
-            # unwritten. The condition excludes a head that is all zeros, apart from at most one damaged byte in the
-            # header. That is the blank file of an emptied chunk, in which every block is unwritten.
+            # unwritten.
             self.bad.update(block for block in range(BLOCKS) if not self.table[block])
             self._bitmap[:] = _FULL_BITMAP
         for block in self.bad:
             self._set_bad(block)
         return self
 
-    def _with_checksum(self) -> bytes:
+    def _checksum_flags(self) -> bytes:
         """Return one byte per block, which is 1 if the block has a checksum and 0 otherwise."""
         raw = bytes(self._raw_table)
         # OR the four bytes of every entry together. Large integers do that for all blocks at once.
@@ -204,7 +203,7 @@ class ChunkFile:
 
         The comparison is done in bulk, because random reads open many chunks in quick succession.
         """
-        entries = self._with_checksum()
+        entries = self._checksum_flags()
         bits = _FULL if self._bitmap == _FULL_BITMAP else b"".join([_BITS[each] for each in bytes(self._bitmap)])
         if bits == entries:
             return []
@@ -276,17 +275,17 @@ class ChunkFile:
         bitmap = self._bitmap
         end = block + count
         while block < end and block & 7:
-            self._bit(block, value)
+            self._set_bit(block, value)
             block += 1
         whole = (end - block) >> 3
         if whole > 0:
             bitmap[block >> 3 : (block >> 3) + whole] = (b"\xff" if value else b"\0") * whole
             block += whole << 3
         while block < end:
-            self._bit(block, value)
+            self._set_bit(block, value)
             block += 1
 
-    def _bit(self, block: int, value: bool) -> None:
+    def _set_bit(self, block: int, value: bool) -> None:
         if value:
             self._bitmap[block >> 3] |= 1 << (block & 7)
         else:
@@ -362,11 +361,10 @@ class ChunkFile:
         """Read chunk data without verifying checksums, waiting for the disk. Safe in a thread. May raise DiskFailed."""
         return read_blocking(self.handle, self.path, DATA_START + offset, length)
 
-    def verify(self, offset: int, data: Buffer) -> list[int]:
-        """Check data read at `offset` against the chunk's checksums, and return the numbers of the blocks that FAIL.
+    def find_bad_blocks(self, offset: int, data: Buffer) -> list[int]:
+        """Check data read at `offset` against the chunk's checksums, and return the numbers of the blocks that fail.
 
-        An empty list means that the data is good, so the result is truthy on failure. Blocks that were never written
-        are zeroed in `data`.
+        Blocks that were never written are zeroed in `data`.
         """
         block = offset >> _SHIFT
         table = self.table
@@ -421,7 +419,7 @@ class ChunkFile:
         """Return the (first block, count) runs of blocks that have a checksum, each at most `max_blocks` long."""
         runs = []
         # The extra zero ends the last run.
-        entries = self._with_checksum() + b"\0"
+        entries = self._checksum_flags() + b"\0"
         end = 0
         while (first := entries.find(1, end)) >= 0:
             end = min(entries.find(0, first), first + max_blocks)
@@ -497,6 +495,12 @@ def decode_header(page: bytes) -> ChunkHeader:
     (checksum,) = _CRC.unpack_from(page, _CRC_AT)
     written = int.from_bytes(page[_HEADER.size : _CRC_AT], "little")
     return ChunkHeader(version, group, chunk, volume, sn, written, checksum, checksum == crc32c(page[:_CRC_AT]))
+
+
+def _is_blank_head(raw: bytes) -> bool:
+    """Return whether a head is that of a file without written blocks: zeros, except for at most one damaged byte."""
+    nonzero_header_bytes = HEADER_SIZE - raw.count(0, 0, HEADER_SIZE)
+    return nonzero_header_bytes <= 1 and raw[HEADER_SIZE:] == _BLANK_TABLE
 
 
 def _is_header_intact(raw: bytes, group: int, chunk: int) -> bool:

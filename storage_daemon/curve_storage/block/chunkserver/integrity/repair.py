@@ -127,7 +127,7 @@ class Repairer:
 
         Raises:
             Corruption: No replica has a good copy.
-            Unavailable: A replica that may have one cannot be reached.
+            Unavailable: A replica that may have one cannot be required_index.
         """
         key = (copyset.group, chunk)
         lock = self._locks.setdefault(key, asyncio.Lock())
@@ -147,13 +147,9 @@ class Repairer:
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
             # The blocks were repaired or overwritten in the meantime.
             return
-        # A block can change during the fetch and still be bad, so that an outdated copy would be installed. Two values
-        # reveal that. `since`, the log index of the last dropped write, rises if another is dropped. `invalidations`
-        # counts Raft snapshots and incomplete writes, which are log entries that arrive without some of their blocks.
-        since = copyset.chunks.missing.recorded_index(chunk)
-        invalidations = copyset.chunks.fetch_invalidations
+        before = _invalidation_marks(copyset, chunk)
         try:
-            entries, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
+            checksums, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
         except Corruption:
             if count == 1:
                 raise
@@ -161,12 +157,11 @@ class Repairer:
             for block in range(first, first + count):
                 await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
-        if copyset.chunks.missing.recorded_index(chunk) != since:
-            return
-        if copyset.chunks.fetch_invalidations != invalidations:
+        if _invalidation_marks(copyset, chunk) != before:
+            # The copy may be outdated.
             return
         # Ordinary writes during the fetch are safe, because `install` replaces only blocks that are still bad.
-        repaired = copyset.install(chunk, first, entries, data)
+        repaired = copyset.install(chunk, first, checksums, data)
         if repaired:
             _repaired.inc(repaired)
             log.warning(
@@ -185,22 +180,16 @@ class Repairer:
         learner may lag, however, since the log or a Raft snapshot will bring it the rest. At least two other members
         are required, so that the data never has a single copy.
         """
-        # Ask for one byte range in each 1 MiB window, from the first to the last of the blocks in it.
-        windows: dict[int, list[int]] = {}
-        for block in blocks:
-            windows.setdefault(block // MAX_FETCH_BLOCKS, []).append(block)
-        spans = [
-            (min(window) * BLOCK_SIZE, (max(window) + 1 - min(window)) * BLOCK_SIZE) for window in windows.values()
-        ]
+        spans = _spans_to_fetch(blocks)
         membership = copyset.membership
         # `outgoing` has the old voters during a change of membership.
         voters = {*membership.voters, *membership.outgoing} - {self._member_id}
 
         async def member_holds(member_id: int) -> bool:
-            reached = applied if member_id in voters else 0
+            required_index = applied if member_id in voters else 0
             try:
                 for offset, length in spans:
-                    request = FetchRequest(copyset.group, chunk, offset, length, reached, durable=True)
+                    request = FetchRequest(copyset.group, chunk, offset, length, required_index, durable=True)
                     reply = await self._replicas.fetch(member_id, request)
                     verify_reply(*reply, length // BLOCK_SIZE, f"chunk {chunk}")
             except CurveError:
@@ -252,12 +241,14 @@ class Repairer:
         where = f"copyset {copyset.group >> 32}/{copyset.group & 0xFFFFFFFF} chunk {chunk} block {first}"
         reasons: dict[int, str] = {}
         for attempt in range(_MAX_ATTEMPTS):
+            if attempt:
+                await self._sleep(_RETRY_DELAY)
             any_unavailable = any_corrupt = False
             for member_id in others:
                 try:
                     blocks = verify_reply(*await self._replicas.fetch(member_id, request), count, where)
                     # The peer may be ahead of this replica, so the copy can have later writes. The count tells a read
-                    # of a volume's snapshot to let this replica catch up first (see `layered_read`).
+                    # of a volume's snapshot to let this replica catch up first.
                     copyset.fetches += 1
                     return blocks
                 except Corruption as error:
@@ -267,25 +258,23 @@ class Repairer:
                     reasons[member_id] = error.what
                     any_unavailable = True
                     self._failure_rank[member_id] = 1 + max(self._failure_rank.values(), default=0)
-            # Stop if every member has answered, or after the second round if the caller does not want to wait.
-            if not any_unavailable or (any_corrupt and attempt and not wait_for_peers):
+            all_answered = not any_unavailable
+            # One bad copy is evidence enough for a caller that does not wait, but only after a retry.
+            gives_up = any_corrupt and not wait_for_peers
+            if all_answered or (gives_up and attempt > 0):
                 break
-            if attempt < _MAX_ATTEMPTS - 1:
-                await self._sleep(_RETRY_DELAY)
         detail = "; ".join(f"chunkserver {member_id}: {reason}" for member_id, reason in reasons.items())
-        # A member that did not answer may have a good copy, so the data does not count as lost. The exception is a
-        # caller that does not wait, once another member has reported its copy as bad.
-        if any_unavailable and (wait_for_peers or not any_corrupt):
+        if not all_answered and not gives_up:
+            # A member that did not answer may have a good copy, so the data does not count as lost.
             raise Unavailable(
                 f"{count} block(s) are bad on this replica and no other replica could be asked for a copy ({detail})",
                 where=where,
                 todo="Bring the copyset's other chunkservers back",
             )
-        # With peers, the loss is counted in a metric. A copyset with a single replica, as of a local volume, records
-        # the chunk instead, so that the heartbeats can report the damaged volume.
         if others:
             _lost.inc(count)
         else:
+            # This is the only replica, as of a local volume. The heartbeats report the damaged volume to the MDS.
             self.unrepairable.setdefault(copyset.group, {})[chunk] = DamagedChunk(copyset.chunks.owner(chunk))
         raise Corruption(
             f"{count} block(s) are bad on this replica and no other replica has a good copy "
@@ -295,10 +284,27 @@ class Repairer:
         )
 
 
-def verify_reply(entries: Buffer, data: Buffer, count: int, where: str) -> tuple[Sequence[int], Buffer]:
+def _invalidation_marks(copyset: Copyset, chunk: int) -> tuple[int, int]:
+    """Return a value that changes whenever a bad block of the chunk may get new contents and yet stay bad.
+
+    That happens if this replica drops another write to the chunk, which raises the recorded log index. It also happens
+    if a Raft snapshot replaces files, or a write arrives without its data, both of which invalidate all fetches.
+    """
+    return copyset.chunks.missing.recorded_index(chunk), copyset.chunks.fetch_invalidations
+
+
+def _spans_to_fetch(blocks: Collection[int]) -> list[tuple[int, int]]:
+    """Return (offset, length) ranges that cover `blocks`: one for each 1 MiB of the chunk that has any of them."""
+    windows: dict[int, list[int]] = {}
+    for block in blocks:
+        windows.setdefault(block // MAX_FETCH_BLOCKS, []).append(block)
+    return [(min(window) * BLOCK_SIZE, (max(window) + 1 - min(window)) * BLOCK_SIZE) for window in windows.values()]
+
+
+def verify_reply(checksums: Buffer, data: Buffer, count: int, where: str) -> tuple[Sequence[int], Buffer]:
     """Verify a CHUNK_FETCH reply and return its checksums and data. Raise Corruption if they do not match."""
     numbers = array("I")
-    numbers.frombytes(bytes(entries))
+    numbers.frombytes(bytes(checksums))
     if not len(data) and not any(numbers):
         data = bytes(count * BLOCK_SIZE)
     if len(numbers) != count or len(data) != count * BLOCK_SIZE:

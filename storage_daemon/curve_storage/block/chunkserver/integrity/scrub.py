@@ -33,6 +33,8 @@ from curve_storage.units import BLOCK_SIZE
 
 META = -1
 """The pseudo chunk ID that gives the check of a copyset's checkpoint file its place in the scrub schedule."""
+_IDENTITY_GROUP = 0
+"""The pseudo Raft group ID that gives the check of the disk's identity files its place in the schedule."""
 _SLOTS = 1009
 """The number of time slots into which the scrub interval is divided. Each chunk is verified in one of them."""
 _POLL_INTERVAL = 1.0
@@ -86,10 +88,7 @@ class Scrubber:
         # was restarting, but by at most a twentieth of the interval, so that a restart repeats little work.
         self._started = self._slot(min(_RESTART_LOOKBACK, config.interval / 20))
         self._verified_slot: dict[int, int] = {}
-        """For each Raft group, the last time slot whose chunks have been verified.
-
-        Group 0 stands for the identity files.
-        """
+        """For each Raft group, the last time slot whose chunks have been verified."""
         self._unsaved: set[int] = set()
         """The Raft groups whose corrupt `meta` file could not be rewritten for lack of space."""
 
@@ -101,9 +100,9 @@ class Scrubber:
         """Scrub the copysets that have chunks whose time has come, or that are known to have damage."""
         try:
             slot = self._slot()
-            if self._config.enabled and self._due(0, [META], slot):
+            if self._config.enabled and self._due(_IDENTITY_GROUP, [META], slot):
                 self._check_small_files()
-            self._verified_slot[0] = slot
+            self._verified_slot[_IDENTITY_GROUP] = slot
             suspect = self._copysets.groups_with_bad_blocks().union(self._repairer.unrepairable)
             for copyset in list(self._copysets.by_group.values()):
                 if self._is_up_to_date(copyset, slot) and copyset.group not in suspect:
@@ -128,7 +127,7 @@ class Scrubber:
 
     def _prune_state(self) -> None:
         """Forget what concerns removed copysets, and the retry times that have passed."""
-        alive = {0, *self._copysets.by_group}
+        alive = {_IDENTITY_GROUP, *self._copysets.by_group}
         for group in self._verified_slot.keys() - alive:
             del self._verified_slot[group]
         self._unsaved &= alive
@@ -155,20 +154,7 @@ class Scrubber:
             DiskFailed: The disk returned an error.
             Unavailable: The replica was removed.
         """
-        now = self._clock.monotonic()
-        damaged = self._repairer.unrepairable.get(copyset.group, {})
-        for chunk_id in [*copyset.chunks.with_bad_blocks(), *damaged, *sorted(copyset.chunks.missing_chunks)]:
-            if chunk_id in copyset.chunks.missing_chunks and not copyset.chunks.materialize(chunk_id):
-                # There is no space for the remaining chunks either, and checking is expensive.
-                break
-            if now >= self._retry_at.get((copyset.group, chunk_id), 0.0):
-                self._retry_at[copyset.group, chunk_id] = now + _REPAIR_RETRY_SECONDS
-                # A repair that fails again confirms the damage. If none does, the blocks were overwritten or deleted.
-                if chunk_id in damaged:
-                    damaged[chunk_id].is_confirmed = False
-                await self.scrub_chunk(copyset, chunk_id)
-                if chunk_id in damaged and not damaged[chunk_id].is_confirmed:
-                    del damaged[chunk_id]
+        await self._repair_known_damage(copyset)
         slot = self._slot()
         if not self._config.enabled or self._verified_slot.get(copyset.group) == slot:
             return
@@ -179,6 +165,24 @@ class Scrubber:
         self._verified_slot[copyset.group] = slot
         # Yield to the event loop, because a disk has many chunks to check.
         await asyncio.sleep(0)
+
+    async def _repair_known_damage(self, copyset: Copyset) -> None:
+        now = self._clock.monotonic()
+        chunks = copyset.chunks
+        damaged = self._repairer.unrepairable.get(copyset.group, {})
+        for chunk_id in [*chunks.with_bad_blocks(), *damaged, *sorted(chunks.missing_chunks)]:
+            if chunk_id in chunks.missing_chunks and not chunks.materialize(chunk_id):
+                # There is no file for this missing chunk, and so none for the remaining ones.
+                break
+            if now < self._retry_at.get((copyset.group, chunk_id), 0.0):
+                continue
+            self._retry_at[copyset.group, chunk_id] = now + _REPAIR_RETRY_SECONDS
+            # A repair that fails again sets `is_confirmed`. If none does, the blocks were overwritten or deleted.
+            if chunk_id in damaged:
+                damaged[chunk_id].is_confirmed = False
+            await self.scrub_chunk(copyset, chunk_id)
+            if chunk_id in damaged and not damaged[chunk_id].is_confirmed:
+                del damaged[chunk_id]
 
     def _slot(self, ago: float = 0.0) -> int:
         """Return the number of the slot in the scrub's schedule that was current `ago` seconds ago."""
@@ -195,15 +199,15 @@ class Scrubber:
         for chunk in chunks:
             # The multipliers are arbitrary, and scatter consecutive IDs over the slots.
             chunk_slot = (group * 31 + chunk) * 389 % _SLOTS
-            # Slot numbers keep growing, so the chunk's turn comes at `chunk_slot` plus any multiple of _SLOTS. This
-            # tests whether such a number lies after `since` and no later than `slot`.
+            # Slot numbers keep growing, so a `chunk_slot` of 5 is due in the slots 5, 1014, 2023 and so on. Each side
+            # counts how many of those have been reached.
             if (slot - chunk_slot) // _SLOTS > (since - chunk_slot) // _SLOTS:
                 due.append(chunk)
         return due
 
     async def scrub_chunk(self, copyset: Copyset, chunk_id: int) -> None:
         """Verify and repair one chunk, and log what cannot be repaired. Errors are as for `scrub_copyset`."""
-        cold = not copyset.chunks.is_open(chunk_id)
+        was_open = copyset.chunks.is_open(chunk_id)
         chunk = copyset.chunks.get(chunk_id)
         if chunk is None:
             return
@@ -227,7 +231,7 @@ class Scrubber:
             await self._sleep(max(0.0, started + length / self._config.bandwidth - self._clock.monotonic()))
         _chunks.inc()
         note_progress()
-        if cold and chunk is not None and not chunk.dirty and not chunk.stale:
+        if not was_open and chunk is not None and not chunk.dirty and not chunk.stale:
             # Only the scrub has used this chunk, so it should not stay in the page cache.
             chunk.drop_page_cache()
 

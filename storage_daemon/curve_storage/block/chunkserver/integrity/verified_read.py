@@ -9,8 +9,8 @@ they are laid over whatever the file or the peers return. `deferred.overlay` doe
 blocks, and returns the current data and those bad blocks that no deferred write has replaced.
 
 `read_cached` and `read_into` are fast paths that never wait. They may decline any request, and the caller then uses
-`read`, which handles every case. `chunks.get(chunk_id, False)` accordingly raises BlockingIOError instead of waiting
-for the disk to deliver the file's header.
+`read`, which handles every case. With `wait=False`, opening a chunk raises BlockingIOError instead of waiting for the
+disk to deliver the file's header.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def read_cached(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Bu
         # supersede still pass verification, so only `read` returns current data.
         return None
     try:
-        chunk = copyset.chunks.get(chunk_id, False)
+        chunk = copyset.chunks.get(chunk_id, wait=False)
     except BlockingIOError:
         return None
     if chunk is None:
@@ -53,8 +53,7 @@ def read_cached(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Bu
             return None
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
     data = chunk.read_cached(offset, length)
-    # `verify` returns the blocks that fail.
-    if data is None or chunk.verify(offset, data):
+    if data is None or chunk.find_bad_blocks(offset, data):
         return None
     return data
 
@@ -68,7 +67,7 @@ def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) 
         return False
     chunks = copyset.chunks
     try:
-        chunk = chunks.get(chunk_id, False)
+        chunk = chunks.get(chunk_id, wait=False)
     except BlockingIOError:
         return False
     if chunk is None:
@@ -76,7 +75,7 @@ def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) 
             return False
         target[:] = bytes(len(target))
         return True
-    return chunk.read_into(offset, target) and not chunk.verify(offset, target)
+    return chunk.read_into(offset, target) and not chunk.find_bad_blocks(offset, target)
 
 
 async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
@@ -96,10 +95,9 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
                 return overlaid
             await repairer.repair(copyset, chunk_id, bad)
             continue
-        chunk = await _open_or_fetch(copyset, chunk_id, repairer, offset, length)
-        if not isinstance(chunk, ChunkFile):
-            # There is no space for a file, so this is the data itself, from a peer.
-            return chunk
+        chunk = _open_or_create(copyset, chunk_id)
+        if chunk is None:
+            return await _read_from_peers(copyset, chunk_id, offset, length, repairer)
         data, bad = await read_checked(copyset, chunk, offset, length)
         if data is None:
             # The file was closed or replaced during the read.
@@ -188,40 +186,36 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
         raise Corruption(
             f"cannot supply data for a repair: blocks {unknown[:8]} are bad on this replica too", where=where
         )
-    # `entries` has one checksum of 4 bytes for each block.
-    entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
-    # For each block with deferred changes, find out whether the last one is a write and not a discard. The file's
-    # checksums for those blocks are outdated.
-    written = {
+    return _checksums_with_deferred(copyset, chunk, request, data), data
+
+
+def _checksums_with_deferred(copyset: Copyset, chunk: ChunkFile | None, request: FetchRequest, data: Buffer) -> bytes:
+    """Return the checksum of each block of `data`: the one in the file, unless a deferred change outdates it."""
+    first = request.offset // BLOCK_SIZE
+    count = request.length // BLOCK_SIZE
+    checksums = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
+    # The last change of each block decides. A change without data is a discard.
+    is_written = {
         block: change.data is not None
         for change in copyset.deferred.changes_of(request.chunk)
         for block in change.blocks
     }
-    for block in written.keys() & range(first, first + count):
+    for block in is_written.keys() & range(first, first + count):
         start = (block - first) * BLOCK_SIZE
         # The checksum 0 stands for an unwritten block, so a real checksum of 0 is sent as 1.
-        entries[block - first] = (crc32c(data[start : start + BLOCK_SIZE]) or 1) if written[block] else 0
-    return entries.tobytes(), data
+        checksums[block - first] = (crc32c(data[start : start + BLOCK_SIZE]) or 1) if is_written[block] else 0
+    return checksums.tobytes()
 
 
-async def _open_or_fetch(
-    copyset: Copyset, chunk_id: int, repairer: Repairer, offset: int, length: int
-) -> ChunkFile | Buffer:
-    """Return the chunk's local file, creating it if only peers hold the chunk.
-
-    If there is no space for a file, return the requested data from another replica instead.
-    """
+def _open_or_create(copyset: Copyset, chunk_id: int) -> ChunkFile | None:
+    """Return the chunk's local file, creating it if the chunk is missing. Return None if there is no space for that."""
     chunk = copyset.chunks.get(chunk_id)
     if chunk is not None:
         return chunk
     if chunk_id not in copyset.chunks.missing_chunks:
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
     # All blocks of the new file are bad, so the caller fetches those that it needs by repairing them.
-    if copyset.chunks.materialize(chunk_id):
-        chunk = copyset.chunks.get(chunk_id)
-        if chunk is not None:
-            return chunk
-    return await _read_from_peers(copyset, chunk_id, offset, length, repairer)
+    return copyset.chunks.get(chunk_id) if copyset.chunks.materialize(chunk_id) else None
 
 
 async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
@@ -259,10 +253,10 @@ async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: 
         )
         if chunk.stale:
             return None, []
-    bad = chunk.verify(offset, data)
+    bad = chunk.find_bad_blocks(offset, data)
     # A write may have raced with the read in the thread, so `is_bad` rereads the blocks on the event loop, where no
     # write can interfere. If all are good, only `data` is outdated. Otherwise the caller must repair or fail anyway.
     if bad and not any(copyset.is_bad(chunk, block) for block in bad):
         data = chunk.read_blocking(offset, length)
-        bad = chunk.verify(offset, data)
+        bad = chunk.find_bad_blocks(offset, data)
     return data, bad

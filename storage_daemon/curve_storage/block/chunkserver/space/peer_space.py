@@ -13,13 +13,6 @@ chunk file, it grows with each new block.
 Two background tasks also write blocks. *Merging* moves a layer's blocks down into the file below it, once the snapshot
 between them is deleted. *Flattening* copies the blocks that a clone shares with its source into the clone's own chunk
 file, which may have to be taken from the pool first.
-
-The bits of a notice are:
-
-- 0 to 13: one more than the number of new chunks that can be created. 0 means plenty.
-- 14: preallocation is still in progress.
-- 15: too many writes are deferred. The other bits are then 1 if writes to existing files are accepted, and 0 if none
-  are.
 """
 
 from __future__ import annotations
@@ -29,6 +22,15 @@ from typing import TYPE_CHECKING, Final
 
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.space.notice import (
+    EXISTING_FILES_ONLY,
+    NO_WRITES,
+    PLENTY,
+    encode_free_files,
+    free_files,
+    is_backlogged,
+    is_formatting,
+)
 from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
 from curve_storage.errors import NoSpace, StoreReadOnly
 from curve_storage.units import MiB
@@ -36,14 +38,10 @@ from curve_storage.units import MiB
 if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
-_BACKLOGGED: Final = 1 << 15
-_EXISTING_FILES_ONLY: Final = _BACKLOGGED | 1
-_FORMATTING: Final = 1 << 14
-_FILE_COUNT_MASK: Final = _FORMATTING - 1
-PLENTY: Final = 1 << 12
-"""With at least this many free chunk files, a chunkserver no longer reports the exact count to its peers."""
 _FLATTENING_SPARES_ONE_IN: Final = 10
 """Flattening waits while no more than one in this many chunk files of a pool is free."""
+_MAX_SPARED_ON_PEERS: Final = PLENTY // 4
+"""The most free files that flattening demands of a peer. It must be below PLENTY, where their counts end."""
 _MAX_DEFERRED_BYTES: Final = 4 * MiB
 """If more bytes of committed writes than this wait for disk space, a chunkserver asks leaders to stop writing."""
 
@@ -67,13 +65,11 @@ class OfflineMembers:
     def capacity(self, member_id: int) -> int:
         """Estimate how many new chunks an offline member can still take, up to PLENTY."""
         notice = self.notices[member_id]
-        if notice == _BACKLOGGED:
+        if notice == NO_WRITES:
             return 0
-        # _EXISTING_FILES_ONLY needs no case of its own, because its count of 1 means that no file is free.
-        files = notice & _FILE_COUNT_MASK
-        # A count of 0 means plenty. A pool that is still formatting will have more files by the time that the member
-        # returns, so its count is no limit either. For an online member, which needs the files now, it is.
-        if not files or notice & _FORMATTING:
+        files = free_files(notice)
+        # A pool that is still formatting will have more files by the time that the member returns.
+        if files is None or is_formatting(notice):
             return PLENTY
         # The member must eventually store whatever the local replicas of its copysets store. So subtract their growth,
         # in chunks, since the first call for this notice from the free files that it has reported.
@@ -84,7 +80,7 @@ class OfflineMembers:
             self._baselines[member_id] = (notice, baseline_count)
         # Deletions free no space on the member until it has applied them, so they never raise the estimate.
         created_since = max(0, chunk_count - baseline_count)
-        return min(PLENTY, max(0, files - 1 - created_since))
+        return min(PLENTY, max(0, files - created_since))
 
     def prune_online(self) -> None:
         """Forget the free-space estimates of members that are back online, so that the next outage starts afresh."""
@@ -138,11 +134,8 @@ class SpaceNotices:
     def local_notice(self) -> int:
         """Return the 16-bit summary of this chunkserver's free space that its Raft frames carry to its peers."""
         if self._with_deferred_writes and self._is_backlogged():
-            return _BACKLOGGED if self._is_filesystem_full() else _EXISTING_FILES_ONLY
-        available = self._pool.available
-        if available >= PLENTY:
-            return 0
-        return (1 + max(0, available)) | (_FORMATTING if self._pool.formatting else 0)
+            return NO_WRITES if self._is_filesystem_full() else EXISTING_FILES_ONLY
+        return encode_free_files(self._pool.available, formatting=self._pool.formatting)
 
     def _is_backlogged(self) -> bool:
         return sum(copyset.deferred.size for copyset in self._with_deferred_writes) > _MAX_DEFERRED_BYTES
@@ -156,25 +149,31 @@ class SpaceNotices:
             for chunk in copyset.deferred.chunks()
         )
 
-    def check(self, copyset: Copyset, chunks: Iterable[int]) -> None:
-        """Raise StoreReadOnly if any replica of the copyset is too full to accept a write to one of `chunks`."""
-        # The same rule applies to this chunkserver and to each peer: if it is backlogged, it accepts a write only if
-        # its file system is not full and it has the files of all the chunks, because any other write would be deferred
-        # too. A notice does not name the peer's files, so the peer is asked in the background. Until it has confirmed
-        # them, the write is rejected, and the client retries it.
-        if self._with_deferred_writes and self._is_backlogged():
-            chunks = set(chunks)
-            if self._is_filesystem_full() or any(map(copyset.chunks.lacks_file, chunks)):
-                raise _backlog_error("this chunkserver")
+    def check(self, copyset: Copyset, chunks: Collection[int]) -> None:
+        """Raise StoreReadOnly if any replica of the copyset is too full to accept a write to one of `chunks`.
+
+        A backlogged replica accepts a write only if it has the files of all the chunks and its file system is not full,
+        because any other write would be deferred too.
+        """
+        if self._with_deferred_writes and self._is_backlogged() and not self._can_write_locally(copyset, chunks):
+            raise _backlog_error("this chunkserver")
         for member_id in copyset.membership.members:
             notice = self._notices.get(member_id, 0)
-            if notice & _BACKLOGGED:
-                chunks = set(chunks)
-                # The list makes `has_file` start its background query for every chunk, even after a miss.
-                if notice != _EXISTING_FILES_ONLY or not all(
-                    [self._peer_chunks.has_file(member_id, copyset, chunk) for chunk in chunks]
-                ):
-                    raise _backlog_error(f"chunkserver {member_id}")
+            if not is_backlogged(notice):
+                continue
+            if notice != EXISTING_FILES_ONLY or not self._peer_has_files(member_id, copyset, chunks):
+                raise _backlog_error(f"chunkserver {member_id}")
+
+    def _can_write_locally(self, copyset: Copyset, chunks: Collection[int]) -> bool:
+        return not self._is_filesystem_full() and not any(map(copyset.chunks.lacks_file, chunks))
+
+    def _peer_has_files(self, member_id: int, copyset: Copyset, chunks: Collection[int]) -> bool:
+        """Return whether a peer is known to have all these files.
+
+        It is asked in the background about each one that is not known yet, so that the client's retry can succeed.
+        """
+        answers = [self._peer_chunks.has_file(member_id, copyset, chunk) for chunk in set(chunks)]
+        return all(answers)
 
     def check_move(self, copyset: Copyset, file: int) -> None:
         """Raise StoreReadOnly or NoSpace if any replica is too full for blocks to be merged or flattened into `file`.
@@ -187,9 +186,9 @@ class SpaceNotices:
         if is_layer(file) or copyset.chunks.exists(file):
             return
         spare = self._pool.size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0
-        # The size of a peer's pool is unknown, so the local `spare` is applied to the peers too. `peer_capacity` never
-        # exceeds PLENTY, so the requirement needs a cap below that.
-        if not self._pool.accepts_new_chunk(1 + spare) or self.peer_capacity(copyset) <= min(spare, PLENTY // 4):
+        # The size of a peer's pool is unknown, so the local `spare` is applied to the peers too.
+        spare_on_peers = min(spare, _MAX_SPARED_ON_PEERS)
+        if not self._pool.accepts_new_chunk(1 + spare) or self.peer_capacity(copyset) <= spare_on_peers:
             raise NoSpace("a chunkserver of the copyset has no free chunk", where=copyset.path.name)
 
     def peer_full_error(self, copyset: Copyset) -> NoSpace:
@@ -210,10 +209,9 @@ class SpaceNotices:
         self._offline.prune_online()
         if self._notices or self._offline.notices:
             for member_id in copyset.membership.members:
-                files = self._notices.get(member_id, 0) & _FILE_COUNT_MASK
-                # A count of 0 means plenty, and any other is one more than the number of free files.
-                if files and files <= capacity:
-                    capacity = files - 1
+                files = free_files(self._notices.get(member_id, 0))
+                if files is not None:
+                    capacity = min(capacity, files)
                 if member_id in self._offline.notices:
                     capacity = min(capacity, self._offline.capacity(member_id))
         return capacity
