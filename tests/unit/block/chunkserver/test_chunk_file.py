@@ -271,7 +271,7 @@ def test_every_block_whose_bit_and_checksum_contradict_each_other_is_bad(
         if in_table:
             chunk.table[number] ^= 1 << bit
         else:
-            chunk._bit(number, not written)
+            chunk._set_bit(number, not written)
     chunk.flush()
     expected = {
         number
