@@ -34,7 +34,6 @@ ALLOWED = {
     "curve_storage/mds/restore/procedure.py:run": "It ends with the restore, and a bug in it must end the term.",
     "curve_storage/snapshotclone/maintenance/collector.py:_wait_and_run_pass": "It is a wait within a loop's round.",
     "curve_storage/volumehost/daemon.py:run": "It is the process's main function, whose errors must end the process.",
-    "curve_storage/volumehost/worker/lifecycle.py:_serve_until_unneeded": "An error must complete the shutdown.",
 }
 """The loops that look like background loops but rightly do without the helper, each with the reason."""
 
