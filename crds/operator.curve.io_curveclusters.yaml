@@ -1443,6 +1443,9 @@ spec:
                 items:
                   type: string
                 type: array
+              secretSuffix:
+                description: Suffix of the names of the Secrets with keys. It changes when they are replaced
+                type: string
               endpoints:
                 description: The addresses and objects that clients need to connect to the cluster.
                 properties:

@@ -2,7 +2,7 @@
 
 The two drivers are `block` and `fs`. In the controller role, the process talks to the cluster (`_cluster`), and may
 also recover pods from lost nodes and reconcile replications. In the node role, it talks to the node's volume host
-(`_host`), and may also register with the kubelet and renew the node's certificate.
+(`_host`), and may also register with the kubelet. In either role, it may request and renew its own certificate.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig, load_client_config
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, Caller, CallerRole
 from curve_storage.rpc.server import create_server, listen
-from curve_storage.startup.config import TlsFiles, load
+from curve_storage.startup.config import TlsFiles
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
@@ -77,8 +78,7 @@ class Driver:
     async def start(self) -> None:
         options = self._options
         if options.role in ("controller", "all"):
-            assert options.client is not None
-            self._cluster = Cluster(load(ClientConfig, options.client))
+            self._cluster = Cluster(self._load_client_config())
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
             # Every replication needs block volumes. One controller handles the PVCs of both drivers.
@@ -93,7 +93,7 @@ class Driver:
             assert options.client is not None
             self._certificate = NodeCertificate(
                 KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True)),
-                options.node,
+                ADMINISTRATOR if options.role == "controller" else Caller(CallerRole.NODE, options.node),
                 options.signer,
                 options.client,
                 options.certificate,
@@ -116,11 +116,13 @@ class Driver:
 
     def _find_tls_files(self) -> list[TlsFiles | None]:
         """Return the files with which this process, or on a node the volume host, connects to the cluster."""
+        return [] if self._options.client is None else [self._load_client_config().tls]
+
+    def _load_client_config(self) -> ClientConfig:
+        """Load the client configuration. With a signer, the requested certificate replaces the one that it names."""
         options = self._options
-        if options.client is None:
-            return []
         environ = {node_certificate.DIRECTORY_VARIABLE: str(options.certificate)} if options.signer else {}
-        return [load_client_config(options.client, environ).tls]
+        return load_client_config(options.client, environ)
 
     async def _serve(self, options: Options) -> None:
         """Start the gRPC services of one driver, and their background tasks."""
@@ -169,7 +171,7 @@ class Driver:
             self._background_tasks.append(asyncio.create_task(log_until_registered(registrations)))
 
     def _readiness_problem(self) -> str | None:
-        """Return why the pod is not ready, or None. Only a missing node certificate makes it unready."""
+        """Return why the pod is not ready, or None. Only a missing certificate makes it unready."""
         return self._certificate.problem if self._certificate is not None else None
 
     async def _segments(self, options: Options) -> dict[str, str]:

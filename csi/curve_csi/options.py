@@ -97,10 +97,10 @@ def parse(arguments: list[str]) -> Options:
     parser.add_argument(
         "--certificate-signer",
         default="",
-        help="request this node's certificate from this signer; requires --client (node)",
+        help="request the certificate of the node or the controller from this signer; requires --client",
     )
     parser.add_argument(
-        "--certificate-dir", type=Path, default=Options.certificate, help="directory of the node's certificate (node)"
+        "--certificate-dir", type=Path, default=Options.certificate, help="directory of the requested certificate"
     )
     parser.add_argument(
         "--publish-to-nodes",
@@ -184,8 +184,8 @@ def parse(arguments: list[str]) -> Options:
         raise ConfigError("the controller needs --client", where="curve-csi", todo="Pass the client configuration")
     if options.role in ("node", "all") and not options.node:
         raise ConfigError("the node service needs --node-id", where="curve-csi", todo="Pass the node's name")
-    if options.signer and (options.client is None or not options.node):
-        raise ConfigError("--certificate-signer needs --client and --node-id", where="curve-csi", todo="Pass both")
+    if options.signer and options.client is None:
+        raise ConfigError("--certificate-signer needs --client", where="curve-csi", todo="Pass both")
     if options.fs_endpoint and (options.kind == "fs" or options.fs_endpoint == options.endpoint):
         raise ConfigError(
             "the two drivers need different kinds and sockets",

@@ -14,20 +14,25 @@ from curve_kube.objects.core import Secret
 from curve_kube.objects.decoding import from_manifest
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.kube.secrets import data
+from curve_operator.model.secret_names import with_suffix
 from curve_operator.pki import authority as tls
 from curve_storage.client import node_certificate
 from curve_storage.rpc.caller_identity import Caller, CallerRole
 from e2e.lifecycle.installation import LifecycleInstallation
 from testkit.installation.install import CLUSTER, NAMESPACE
 
-AUTHORITIES = (f"{CLUSTER}-ca", f"{CLUSTER}-etcd-ca")
+
+def _authorities(site: LifecycleInstallation) -> tuple[str, str]:
+    """Return the names of the Secrets of the cluster's CA and of etcd's."""
+    suffix = site.status().get("secretSuffix", "")
+    return f"{CLUSTER}-ca{suffix}", f"{CLUSTER}-etcd-ca{suffix}"
 
 
 def _secret_values(site: LifecycleInstallation, key: str) -> dict[str, bytes]:
     """Return the value of `key` in each TLS Secret, by Secret name."""
     items: list[dict[str, Any]] = site.kube_cluster.get("secrets", "-n", NAMESPACE)["items"]
     found = {item["metadata"]["name"]: data(from_manifest(Secret, item), key) for item in items}
-    return {name: value for name, value in found.items() if value and name.endswith("-tls")}
+    return {name: value for name, value in found.items() if value and with_suffix(name, "").endswith("-tls")}
 
 
 def _in_pods(site: LifecycleInstallation) -> set[str]:
@@ -59,7 +64,9 @@ def _replace(site: LifecycleInstallation, what: str, key: str, *commands: tuple[
 
 def _renew_nodes(site: LifecycleInstallation) -> None:
     """Give each node a valid certificate that is due for renewal, and wait until the node renews it."""
-    authority = parse_authority(from_manifest(Secret, site.kube_cluster.get("secret", AUTHORITIES[0], "-n", NAMESPACE)))
+    authority = parse_authority(
+        from_manifest(Secret, site.kube_cluster.get("secret", _authorities(site)[0], "-n", NAMESPACE))
+    )
     assert authority is not None
     long_ago = datetime.now(UTC) - tls.LEAF_LIFETIME / 2
     due = {}
@@ -76,10 +83,10 @@ def renew(site: LifecycleInstallation) -> None:
 
     A daemon that missed a step therefore fails at its next connection.
     """
-    _replace(site, "new CAs trusted", "ca.crt", ("delete", "secret", *AUTHORITIES))
+    _replace(site, "new CAs trusted", "ca.crt", ("delete", "secret", *_authorities(site)))
     _replace(
         site, "certificates reissued by the new CAs", "tls.crt", ("delete", "secret", *_secret_values(site, "tls.crt"))
     )
     _renew_nodes(site)
     forget = ("--type=json", "-p", '[{"op": "remove", "path": "/data/retired.crt"}]')
-    _replace(site, "old CAs removed", "ca.crt", ("patch", "secret", *AUTHORITIES, *forget))
+    _replace(site, "old CAs removed", "ca.crt", ("patch", "secret", *_authorities(site), *forget))

@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,11 +14,14 @@ from typing import IO, Any
 
 import msgspec
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from curve_operator import names
 from e2e.lifecycle.installation import TIMEOUT, LifecycleInstallation
 from testkit import intruder
 from testkit.docs.documents import section_blocks
 from testkit.installation.install import CLUSTER, NAMESPACE
+from testkit.secret_watches import SecretWatches, watch_as_node
 
 _GUIDE = "secure-a-cluster"
 _EXAMPLE_NODE = "worker-3"
@@ -26,7 +30,8 @@ _EXAMPLE_NODE = "worker-3"
 def replace_credentials(site: LifecycleInstallation) -> None:
     """Treat the last node as compromised, and bring it back afterwards as if it had been reinstalled."""
     node = site.kube_cluster.nodes()[-1]
-    with _intruder_in_pod(site, node.name) as process:
+    with _intruder_in_pod(site, node.name) as process, _watch_secrets(site, node.name) as watches:
+        assert watches.find_leaked(_list_secrets(site)), "the node's watches receive no keys to begin with"
         before = _try_everything(process)
         assert all(before.values()), f"the stolen credentials do not work to begin with: {before}"
         node.stop()
@@ -35,12 +40,45 @@ def replace_credentials(site: LifecycleInstallation) -> None:
         after = _try_everything(process)
         site.progress.log(f"what the intruder can still use: {after}")
         assert not any(after.values()), f"stolen credentials still work: {after}"
+        leaked = watches.find_leaked(_list_secrets(site))
+        assert not leaked, f"the node's watches have received the new keys in {leaked}"
     site.loads.await_writing()
 
     # The later scenarios need three nodes. This one has missed a whole replacement, and returns during the next.
+    suffix = site.status()["secretSuffix"]
     site.kubectl("patch", "curvecluster", CLUSTER, "--type=merge", "-p", '{"spec":{"credentials":null}}')
     site.kubectl("taint", "node", node.name, f"{names.TAINT_COMPROMISED}-", "node.kubernetes.io/out-of-service-")
     node.start()
+
+    def is_replaced_again() -> bool:
+        status = site.status()
+        is_done = site.condition("CredentialsReplaced").get("status") == "True"
+        return status["secretSuffix"] != suffix and is_done
+
+    site.wait("the credentials are replaced again", is_replaced_again, 2 * TIMEOUT)
+
+
+def _list_secrets(site: LifecycleInstallation) -> list[dict[str, Any]]:
+    secrets: list[dict[str, Any]] = site.kube_cluster.get("secrets", "-n", NAMESPACE, "-l", names.selector(CLUSTER))[
+        "items"
+    ]
+    return secrets
+
+
+@contextmanager
+def _watch_secrets(site: LifecycleInstallation, node: str) -> Iterator[SecretWatches]:
+    """Watch, with the node's identity, each of the cluster's Secrets that a pod on the node mounts."""
+    box = site.kube_cluster
+    pods = [from_manifest(Pod, pod) for pod in box.get("pods", "-n", NAMESPACE)["items"]]
+    volumes = [volume for pod in pods if pod.spec.node_name == node for volume in pod.spec.volumes]
+    mounted = {name for volume in volumes for name in volume.secret_names}
+    secrets = sorted(mounted & {each["metadata"]["name"] for each in _list_secrets(site)})
+    kubectl = box.command("kubectl", f"--kubeconfig={box.kubeconfig}")
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        watch_as_node(kubectl, node=node, namespace=NAMESPACE, secrets=secrets, directory=Path(directory)) as watches,
+    ):
+        yield watches
 
 
 def _run_section(site: LifecycleInstallation, heading: str, node: str) -> None:
@@ -57,6 +95,8 @@ def _intruder_in_pod(site: LifecycleInstallation, compromised: str) -> Iterator[
     """Run the intruder in an MDS pod on another node, from which the network policies let it reach every server."""
     pods = site.kube_cluster.get("pods", "-n", NAMESPACE, "-l", names.selector(CLUSTER))["items"]
 
+    suffix = site.status().get("secretSuffix", "")
+
     def survivor(component: str) -> dict[str, Any]:
         candidates = (pod for pod in pods if pod["metadata"]["labels"][names.LABEL_COMPONENT] == component)
         return next(pod for pod in candidates if pod["spec"]["nodeName"] != compromised)
@@ -66,7 +106,7 @@ def _intruder_in_pod(site: LifecycleInstallation, compromised: str) -> Iterator[
         return f"{pod['status']['podIP']}:{pod['spec']['containers'][0]['ports'][0]['containerPort']}"
 
     def secret(name: str) -> dict[str, str]:
-        stored = site.kube_cluster.get("secret", f"{CLUSTER}-{name}", "-n", NAMESPACE)["data"]
+        stored = site.kube_cluster.get("secret", f"{CLUSTER}-{name}{suffix}", "-n", NAMESPACE)["data"]
         return {key: base64.b64decode(value).decode() for key, value in stored.items()}
 
     loot = intruder.Loot(

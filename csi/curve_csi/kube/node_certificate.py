@@ -1,7 +1,8 @@
-"""Obtain and renew this node's client certificate from the operator, using a CertificateSigningRequest.
+"""Obtain and renew a client certificate from the operator, using a CertificateSigningRequest.
 
-The private key never leaves the node. The volume host reads the stored files (see `client.node_certificate`), so it can
-start without this process or Kubernetes.
+The node plugin gets the certificate of its node, and the controller an administrator's. The private key never leaves
+the node. The volume host reads the node's stored files (see `client.node_certificate`), so it can start without this
+process or Kubernetes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import ConfigError, PermissionDenied
-from curve_storage.rpc.caller_identity import Caller, CallerRole
+from curve_storage.rpc.caller_identity import Caller
 from curve_storage.rpc.channel import read_pem
 from curve_storage.telemetry import logs, metrics
 
@@ -44,8 +45,8 @@ _MAX_RETRY_DELAY: Final = 600.0
 log = logs.get("curve_csi.kube.node_certificate")
 
 
-def find_certificate_problem(cert: bytes, key: bytes, ca_bundle: bytes, node: str, now: datetime) -> str:
-    """Return why the cluster would reject the certificate for this node, or '' if it is valid. All inputs are PEM."""
+def find_certificate_problem(cert: bytes, key: bytes, ca_bundle: bytes, holder: Caller, now: datetime) -> str:
+    """Return why the cluster would reject the certificate for this holder, or '' if it is valid. All inputs are PEM."""
     try:
         certificate = x509.load_pem_x509_certificate(cert)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -54,7 +55,7 @@ def find_certificate_problem(cert: bytes, key: bytes, ca_bundle: bytes, node: st
         return "the certificate cannot be read" if cert else "there is no certificate"
     if not fits:
         return "the private key does not match the certificate"
-    if Caller(CallerRole.NODE, node).uri not in names.get_values_for_type(x509.UniformResourceIdentifier):
+    if holder.uri not in names.get_values_for_type(x509.UniformResourceIdentifier):
         return "the certificate belongs to another node"
     if certificate.not_valid_after_utc <= now:
         return f"the certificate expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
@@ -97,7 +98,7 @@ class _SignerRefused(PermissionDenied):
 
 
 class NodeCertificate:
-    """Keeps this node's certificate valid.
+    """Keeps the certificate of `holder`, a node or an administrator, valid.
 
     The `client` argument is the path of the client configuration, which says where the cluster's CA bundle is.
     """
@@ -105,14 +106,14 @@ class NodeCertificate:
     def __init__(
         self,
         kube: KubeClient,
-        node: str,
+        holder: Caller,
         signer: str,
         client: Path,
         directory: Path,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._kube = kube
-        self._node = node
+        self._holder = holder
         self._signer = signer
         self._client = client
         self._directory = directory
@@ -176,7 +177,7 @@ class NodeCertificate:
         )
         ca_bundle = read_pem(tls.ca)
         now = self._now()
-        why = find_certificate_problem(cert, private_pem, ca_bundle, self._node, now)
+        why = find_certificate_problem(cert, private_pem, ca_bundle, self._holder, now)
         # Never replace a working certificate with one that is not valid yet.
         if not why and not current_problem and _valid_from(held) <= now < _valid_from(cert):
             why = (
@@ -197,9 +198,9 @@ class NodeCertificate:
 
     def _update_status(self, cert: bytes, key: bytes, ca_bundle: bytes) -> str:
         """Update `problem` and the expiry metric, and return why the certificate is invalid, or ''."""
-        why = find_certificate_problem(cert, key, ca_bundle, self._node, self._now())
+        why = find_certificate_problem(cert, key, ca_bundle, self._holder, self._now())
         self.problem = (
-            f"this node is waiting for a certificate ({why}): check `kubectl get csr` and the operator's log"
+            f"this pod is waiting for a certificate ({why}): check `kubectl get csr` and the operator's log"
             if why
             else None
         )
@@ -212,13 +213,14 @@ class NodeCertificate:
 
     async def _request_certificate(self, key: ec.EllipticCurvePrivateKey) -> bytes:
         """Create a CertificateSigningRequest, and poll it until the certificate is issued or refused."""
-        subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"node {self._node}"[:64])])
+        requester = self._holder.node or "controller"
+        subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, requester[:64])])
         request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, hashes.SHA256())
         body = {
             "apiVersion": "certificates.k8s.io/v1",
             "kind": "CertificateSigningRequest",
             "metadata": {
-                "generateName": f"curve-{self._node[:40].replace('.', '-')}-",
+                "generateName": f"curve-{requester[:40].replace('.', '-')}-",
                 "labels": {"app.kubernetes.io/name": "curve-csi"},
             },
             "spec": {

@@ -162,6 +162,9 @@ class ClusterStatus(ApiModel):
     versions: list[str] = Field(
         default=[], description="Versions of the running daemons. There are several during an upgrade"
     )
+    secret_suffix: str = Field(
+        default="", description="Suffix of the names of the Secrets with keys. It changes when they are replaced"
+    )
     endpoints: Endpoints = Endpoints()
     conditions: list[Condition] = Field(
         default=[],

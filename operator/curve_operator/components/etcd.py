@@ -34,7 +34,6 @@ from curve_operator.pki.authority import has_corrected_dates
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_operator.planning.zone_spread import MOVING
-from curve_storage.untrusted import shell_word
 
 NAME = "etcd"
 WIPE_OPTION = "--etcd"
@@ -262,9 +261,7 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
     if confirmation := member_list.confirmation_token(settings, membership):
         waiting = (
             "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "
-            f"empty with `kubectl annotate --overwrite curvecluster {shell_word(settings.name)} -n "
-            f"{shell_word(settings.namespace)} {names.ANNOTATION_RECREATE_ETCD}={shell_word(confirmation)}` and then "
-            "restore a metadata backup"
+            f"empty with `{member_list.recreate_command(settings, membership)}` and then restore a metadata backup"
         )
         if settings.etcd.recreate_token == confirmation:
             waiting = "etcd will be recreated when one of the cluster's nodes is ready and not cordoned"

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any
 
+from curve_kube.objects.core import Secret
 from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
@@ -25,7 +26,7 @@ from curve_operator.model import daemon_config
 from curve_operator.model.actions import Plan
 from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
 from curve_operator.model.daemon_ids import match_daemon_ids
-from curve_operator.model.observed import ObservedCluster, component_of, is_local, ready_since
+from curve_operator.model.observed import MdsView, ObservedCluster, component_of, is_local, ready_since
 from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
@@ -202,10 +203,13 @@ class ReplicaServers:
         domains |= {item.name: (item.node, item.zone) for item in removed}
         unready_domains = {domain for name, domain in domains.items() if not context.count_ready([name])}
         serving = {name for name in domains if (view := observed.view_of(name)) and view.serving}
+        workloads = [*(self.workload(_with_live_claim(context, slot)) for slot in slots), *leaving]
+        # A daemon on a compromised node never runs again. It is left as it is, so that no rollout waits for it.
+        compromised = observed.compromised_nodes(self.settings.credentials)
         done = plan_rollout(
             plan,
             f"{self.component}(s)",
-            [*(self.workload(_with_live_claim(context, slot)) for slot in slots), *leaving],
+            [each for each in workloads if each["metadata"]["annotations"][names.ANNOTATION_NODE] not in compromised],
             observed.objects,
             gate=blocker or self._restart_blocker(observed, context.now),
             pods=observed.pods_of,
@@ -251,16 +255,37 @@ class ReplicaServers:
         mds = observed.mds
         if not mds.known:
             return f"the MDS is unreachable ({mds.error})"
-        if unhealthy := mds.unhealthy_replicated_copysets:
-            return f"{unhealthy} of {mds.copysets} copysets are not healthy"
-        offline = [item for item in mds.chunkservers if not item.online and not is_local_pool(item.pool)]
-        if offline:
-            return f"{'metaserver' if offline[0].meta else 'chunkserver'} {offline[0].id} is offline"
+        if self._is_leaving_compromised_node(observed):
+            # The intruder's access ends only after these restarts, so they cannot wait until the node's replicas are
+            # rebuilt. A copyset that lacks such a replica pauses during the restart of another.
+            pools = (pool.name for pool in mds.pools if not is_local_pool(pool.name))
+            if degraded := [pool for pool in pools if not mds.is_otherwise_healthy(pool)]:
+                return f"pool {degraded[0]} has unhealthy copysets that the compromised nodes do not explain"
+        elif problem := _find_health_problem(mds):
+            return problem
         for pod in observed.pods:
             since = None if is_local(pod) else ready_since(pod)
             if since is not None and now - since < CATCH_UP_DELAY and component_of(pod) == self.component:
                 return f"{pod.name} has just become ready, and its copysets must catch up first"
         return ""
+
+    def _is_leaving_compromised_node(self, observed: ObservedCluster) -> bool:
+        """Return whether the daemons must restart to mount renamed Secrets, while a compromised node has replicas."""
+        if not self.settings.superseded_secrets(observed.objects.of_kind(Secret)):
+            return False
+        compromised = observed.compromised_nodes(self.settings.credentials)
+        daemons = (*observed.existing("chunkserver"), *observed.existing("metaserver"))
+        return any(daemon.node in compromised for daemon in daemons)
+
+
+def _find_health_problem(mds: MdsView) -> str:
+    """Return why the replicated pools cannot spare a daemon, or ""."""
+    if unhealthy := mds.unhealthy_replicated_copysets:
+        return f"{unhealthy} of {mds.copysets} copysets are not healthy"
+    offline = [item for item in mds.chunkservers if not item.online and not is_local_pool(item.pool)]
+    if offline:
+        return f"{'metaserver' if offline[0].meta else 'chunkserver'} {offline[0].id} is offline"
+    return ""
 
 
 def _with_live_claim(context: PlanContext, slot: Slot) -> Slot:

@@ -1,8 +1,11 @@
-"""Issue a certificate to each node through Kubernetes CertificateSigningRequests (CSRs).
+"""Issue certificates to nodes and CSI controllers through Kubernetes CertificateSigningRequests (CSRs).
 
-The CSI node plugin generates a key and submits a CSR to the signer `operator.curve.io/<namespace>.<cluster>`. The API
-server records which pod submitted it, and a kubelet can obtain tokens only for its own pods. The certificate therefore
-names that pod's node, whatever the CSR itself claims.
+A CSI pod generates a key and submits a CSR to the signer `operator.curve.io/<namespace>.<cluster>`. The API server
+records which pod submitted it, and a kubelet can obtain tokens only for its own pods. The pod's service account alone
+decides the role, whatever the CSR itself claims. A node plugin gets a certificate that names its node, and a controller
+gets an administrator's. No pod on a compromised node gets either.
+
+The controller cannot mount the administrator's Secret instead, because the chart does not know its name after a leak.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.api.cluster_spec import Credentials
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.model.replacement import has_compromised_taint
 from curve_operator.pki import authority as tls
@@ -36,7 +41,7 @@ from curve_storage.rpc.caller_identity import Caller, CallerRole
 from curve_storage.telemetry import logs
 
 LIFETIME = timedelta(days=90)
-ACCOUNT = "curve-csi-node"
+_ROLES_BY_ACCOUNT = {"curve-csi-node": CallerRole.NODE, "curve-csi-controller": CallerRole.ADMINISTRATOR}
 _SELECTOR = selectors.match_labels({names.LABEL_NAME: "curve-csi"})
 _WATCH_SECONDS = 20
 """Seconds after which the watch restarts, which retries the CSRs that could not be processed."""
@@ -53,6 +58,14 @@ class SignerCluster(NamedTuple):
     cluster: str
 
 
+class Requester(NamedTuple):
+    """The pod that has submitted a CSR, and the role that its service account is entitled to."""
+
+    pod_name: str
+    pod_uid: str
+    role: CallerRole
+
+
 def signer_cluster(request: CertificateSigningRequest) -> SignerCluster | None:
     """Return the cluster that should sign the CSR, or None if it is for another signer or already finished."""
     domain, _, path = request.spec.signer_name.partition("/")
@@ -61,22 +74,22 @@ def signer_cluster(request: CertificateSigningRequest) -> SignerCluster | None:
     return SignerCluster(namespace, cluster) if domain == names.GROUP and cluster and not ended else None
 
 
-def requesting_pod(request: CertificateSigningRequest, namespace: str) -> tuple[str, str]:
-    """Return the name and UID of the pod that submitted the CSR.
+def identify_requester(request: CertificateSigningRequest, namespace: str) -> Requester:
+    """Return who has submitted the CSR.
 
     Raises:
-        PermissionDenied: The requester is not a pod with the node plugin's service account.
+        PermissionDenied: The requester is not a pod with one of the CSI driver's service accounts.
     """
-    account = f"system:serviceaccount:{namespace}:{ACCOUNT}"
-    if request.spec.username != account:
+    roles = {f"system:serviceaccount:{namespace}:{account}": role for account, role in _ROLES_BY_ACCOUNT.items()}
+    if request.spec.username not in roles:
         raise PermissionDenied(
-            f"the request was made by {request.spec.username}, but only {account} may request node certificates"
+            f"the request was made by {request.spec.username}, but only {' and '.join(roles)} may request certificates"
         )
     name = request.spec.extra.get("authentication.kubernetes.io/pod-name")
     uid = request.spec.extra.get("authentication.kubernetes.io/pod-uid")
     if not name or not uid:
         raise PermissionDenied("the requester's token is not bound to a pod, so its node cannot be determined")
-    return name[0], uid[0]
+    return Requester(name[0], uid[0], roles[request.spec.username])
 
 
 def node_of(pod: Pod | None, uid: str) -> str:
@@ -86,8 +99,8 @@ def node_of(pod: Pod | None, uid: str) -> str:
     return pod.spec.node_name
 
 
-def certify(request: CertificateSigningRequest, node: str, authority: tls.Authority, now: datetime) -> bytes:
-    """Return a PEM certificate for the node. Only the public key is taken from the CSR.
+def certify(request: CertificateSigningRequest, holder: Caller, authority: tls.Authority, now: datetime) -> bytes:
+    """Return a PEM certificate for a node or an administrator. Only the public key is taken from the CSR.
 
     Raises:
         PermissionDenied: The CSR has no valid ECDSA key.
@@ -98,7 +111,8 @@ def certify(request: CertificateSigningRequest, node: str, authority: tls.Author
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise PermissionDenied("the request has no ECDSA key")
-    return tls.certify(authority, f"node {node}"[:64], [Caller(CallerRole.NODE, node).uri], key, now, LIFETIME)
+    name = f"node {holder.node}" if holder.node else "CSI controller"
+    return tls.certify(authority, name[:64], [holder.uri], key, now, LIFETIME)
 
 
 async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCluster, now: datetime) -> None:
@@ -124,41 +138,45 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
         await kube.patch(CertificateSigningRequest, request.name, "", body, subresource=subresource)
 
     try:
-        pod_name, uid = requesting_pod(request, signer.namespace)
+        requester = identify_requester(request, signer.namespace)
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)
-    pod = await kube.get(Pod, pod_name, signer.namespace)
-    authority = await _authority(kube, signer)
-    compromised = await _compromised_nodes(kube, signer)
+    pod = await kube.get(Pod, requester.pod_name, signer.namespace)
+    cluster = await kube.get(CurveCluster, signer.cluster, signer.namespace)
+    authority = await _authority(kube, signer, cluster)
+    compromised = _compromised_nodes(cluster)
     host = await kube.get(Node, pod.spec.node_name) if pod is not None and pod.spec.node_name else None
     try:
-        node = node_of(pod, uid)
+        node = node_of(pod, requester.pod_uid)
         if node in compromised:
             raise PermissionDenied(f"node {node} is listed in spec.credentials.compromisedNodes of the cluster")
         if host is not None and has_compromised_taint(host.spec.taints):
             raise PermissionDenied(f"node {node} has the taint {names.TAINT_COMPROMISED}")
-        certificate = certify(request, node, authority, now)
+        holder = Caller(CallerRole.NODE, node) if requester.role is CallerRole.NODE else Caller(requester.role)
+        certificate = certify(request, holder, authority, now)
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)
-    await add_condition("Approved", f"pod {pod_name} is on node {node}")
+    await add_condition("Approved", f"pod {requester.pod_name} is on node {node}")
     signed = {"status": {"certificate": base64.b64encode(certificate).decode()}}
     await kube.patch(CertificateSigningRequest, request.name, "", signed, subresource="status")
-    log.info("issued a node certificate", node=node, cluster=f"{signer.namespace}/{signer.cluster}")
+    log.info(
+        "issued a node certificate", node=node, role=holder.role.value, cluster=f"{signer.namespace}/{signer.cluster}"
+    )
 
 
-async def _compromised_nodes(kube: KubeClient, signer: SignerCluster) -> Sequence[str]:
+def _compromised_nodes(cluster: CurveCluster | None) -> Sequence[str]:
     """Return the nodes that get no certificate. Only that field is read, so an error elsewhere does not hide them."""
-    cluster = await kube.get(CurveCluster, signer.cluster, signer.namespace)
     stored = cluster.spec.get("credentials") if cluster is not None else None
     return Credentials.model_validate(stored or {}).compromised_nodes or ()
 
 
-async def _authority(kube: KubeClient, signer: SignerCluster) -> tls.Authority:
+async def _authority(kube: KubeClient, signer: SignerCluster, cluster: CurveCluster | None) -> tls.Authority:
     """Return the CA of the cluster that a CSR is addressed to, or raise Unavailable if there is none.
 
     The Secret's labels are checked, so that an unrelated CA whose Secret has the same name is not used.
     """
-    secret = await kube.get(Secret, f"{signer.cluster}-ca", signer.namespace)
+    suffix = read_status(ClusterStatus, cluster.status).secret_suffix if cluster is not None else ""
+    secret = await kube.get(Secret, f"{signer.cluster}-ca{suffix}", signer.namespace)
     ours = secret is not None and names.labels(signer.cluster).items() <= secret.metadata.labels.items()
     authority = parse_authority(secret) if ours else None
     if authority is None:

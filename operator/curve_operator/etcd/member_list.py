@@ -21,6 +21,7 @@ from curve_kube.objects.core import ConfigMap
 from curve_operator import names
 from curve_operator.model.observed import ObservedCluster, data_node
 from curve_operator.model.settings import ClusterSettings
+from curve_storage.untrusted import shell_word
 
 KEY = "members.json"
 
@@ -148,6 +149,17 @@ def confirmation_token(settings: ClusterSettings, membership: MemberList) -> str
     cannot confirm a later one.
     """
     return names.short_hash(f"{settings.uid}{membership.lost_since.timestamp()}", 8) if membership.lost_since else ""
+
+
+def recreate_command(settings: ClusterSettings, membership: MemberList) -> str:
+    """Return the command with which an administrator restarts etcd empty, or "" if it has not lost its quorum."""
+    token = confirmation_token(settings, membership)
+    if not token:
+        return ""
+    return (
+        f"kubectl annotate --overwrite curvecluster {shell_word(settings.name)} -n {shell_word(settings.namespace)} "
+        f"{names.ANNOTATION_RECREATE_ETCD}={shell_word(token)}"
+    )
 
 
 def annotation_hash(settings: ClusterSettings) -> str:

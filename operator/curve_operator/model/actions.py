@@ -68,23 +68,17 @@ class StoreAuthority:
     Attributes:
         authority: The CA to write, or None to generate a new one.
         retired: PEM certificates of earlier CAs that a newly generated CA continues to trust.
-        secret: The name of the Secret. Empty selects the cluster's main CA Secret.
     """
 
+    secret: str
     authority: Authority | None
     reason: str
     retired: tuple[bytes, ...] = ()
-    secret: str = ""
 
 
 @dataclass(frozen=True)
 class IssueCertificate:
-    """Write a certificate signed by `authority`, and the trust bundle, to the Secret `secret`.
-
-    Attributes:
-        keep: An existing (certificate, key) to keep, so that only the trust bundle changes. If both are empty, the
-            Secret holds only the bundle.
-    """
+    """Write a new certificate signed by `authority`, its key and the trust bundle to the Secret `secret`."""
 
     authority: Authority
     secret: str
@@ -92,7 +86,16 @@ class IssueCertificate:
     sans: tuple[str, ...]
     component: str
     reason: str
-    keep: tuple[bytes, bytes] | None = None
+
+
+@dataclass(frozen=True)
+class StoreTrustBundle:
+    """Write the trust bundle of `authority` to the Secret `secret`, which keeps its certificate and key."""
+
+    authority: Authority
+    secret: str
+    component: str
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -114,6 +117,21 @@ class AdvanceReplacement:
 
     secret: str
     state: Replacement
+    reason: str
+
+
+@dataclass(frozen=True)
+class RenameSecrets:
+    """Copy the cluster's Secrets to names with a new random suffix, which begins the phase Renaming."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class CopySecrets:
+    """Copy the Secrets `sources` to the names with the current suffix, to complete an interrupted `RenameSecrets`."""
+
+    sources: tuple[str, ...]
     reason: str
 
 
@@ -182,14 +200,20 @@ class SetFinalizers:
     reason: str
 
 
+SecretAction = (
+    StoreAuthority
+    | IssueCertificate
+    | StoreTrustBundle
+    | StoreKeyring
+    | AdvanceReplacement
+    | RenameSecrets
+    | CopySecrets
+)
 Action = (
     Apply
     | Delete
     | Scale
-    | StoreAuthority
-    | IssueCertificate
-    | StoreKeyring
-    | AdvanceReplacement
+    | SecretAction
     | CreatePool
     | DeletePool
     | ConfirmDeletion

@@ -30,7 +30,12 @@ from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import ExistingDaemon, Node
-from curve_operator.model.replacement import NO_CREDENTIALS_VIEW, CredentialsView
+from curve_operator.model.replacement import (
+    NO_CREDENTIALS_VIEW,
+    CredentialSettings,
+    CredentialsView,
+    has_compromised_taint,
+)
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
 
@@ -364,6 +369,14 @@ class ObservedCluster(ObservedResource):
         # suffix ".NUMBER", which `parse_added_store` splits off.
         first = {names.store_volume(item.name) for item in self.filesystems}
         return {path for path in self.mds.store_volumes if names.parse_added_store(path)[0] in first}
+
+    def compromised_nodes(self, credentials: CredentialSettings) -> frozenset[str]:
+        """Return the names of the nodes that the spec lists as compromised, or that are tainted as such."""
+        return credentials.compromised_nodes | self._tainted_as_compromised
+
+    @cached_property
+    def _tainted_as_compromised(self) -> frozenset[str]:
+        return frozenset(node.name for node in self.nodes if has_compromised_taint(node.taints))
 
     def stranded_pods(self, component: str) -> list[Pod]:
         """Return the pods of a component that cannot finish terminating, because their node is not ready."""

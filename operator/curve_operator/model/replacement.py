@@ -21,6 +21,8 @@ class Phase(Enum):
 
     ISOLATING = "Isolating"
     """A compromised node can read the Secrets, so no new key is written."""
+    RENAMING = "Renaming"
+    """The Secrets move to names that no intruder can be watching, and the pods restart to mount them."""
     DISTRIBUTING = "Distributing"
     """The new keys are trusted, and the old ones still sign."""
     SWITCHING = "Switching"

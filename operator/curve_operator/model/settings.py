@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.api.backup import MetadataBackups
 from curve_operator.api.cluster_spec import Daemon, Dashboard, Pool, VolumeClaimSet
 from curve_operator.model.replacement import DEFAULT_CREDENTIALS, CredentialSettings
+from curve_operator.model.secret_names import newest_suffix, suffix_of
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.startup.tls_mode import TlsMode
 
@@ -190,6 +192,7 @@ class ClusterSettings:
     Attributes:
         confirm_deletion: Whether a deletion may proceed although volumes exist.
         wipe_data: Whether a deletion also erases the data on the nodes.
+        secret_suffix: The end of the names of all Secrets that hold a key; see `secret_names`.
         notes: Informational messages about the spec.
         problems: Errors in the spec. While there are any, the operator only renews certificates.
     """
@@ -215,6 +218,7 @@ class ClusterSettings:
     metaserver: MetaserverSettings | None = None
     dashboard: DashboardSettings | None = None
     credentials: CredentialSettings = DEFAULT_CREDENTIALS
+    secret_suffix: str = ""
     notes: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
 
@@ -228,32 +232,54 @@ class ClusterSettings:
 
     @property
     def ca_secret(self) -> str:
-        return f"{self.name}-ca"
+        return f"{self.name}-ca{self.secret_suffix}"
 
     @property
     def etcd_ca_secret(self) -> str:
-        return f"{self.name}-etcd-ca"
+        return f"{self.name}-etcd-ca{self.secret_suffix}"
 
     @property
     def keyring_secret(self) -> str:
-        return f"{self.name}-keyring"
+        return f"{self.name}-keyring{self.secret_suffix}"
 
     @property
     def client_secret(self) -> str:
         """The name of the Secret with the administrator's client certificate."""
-        return f"{self.name}-admin-tls"
+        return self.tls_secret("admin")
 
     @property
     def trust_secret(self) -> str:
-        """The name of the Secret with the CA certificates, which the CSI driver mounts on every node."""
+        """The name of the Secret with the CA certificates, which all CSI pods mount.
+
+        The chart needs a fixed name. That is safe, because the Secret holds no key.
+        """
         return f"{self.name}-client-tls"
+
+    @property
+    def authority_secrets(self) -> list[str]:
+        """The names of the Secrets of the cluster's CAs."""
+        return [self.ca_secret] if self.etcd.external else [self.ca_secret, self.etcd_ca_secret]
+
+    @property
+    def key_secrets(self) -> list[str]:
+        """The names of the Secrets with the keys that sign tokens and certificates."""
+        return [self.keyring_secret, *self.authority_secrets]
+
+    def with_newest_suffix(self, secrets: Iterable[Secret]) -> ClusterSettings:
+        """Return the settings with the suffix of the existing Secrets, which the status shows only later."""
+        return replace(self, secret_suffix=newest_suffix([self.secret_suffix, *(each.name for each in secrets)]))
+
+    def superseded_secrets(self, secrets: Iterable[Secret]) -> list[str]:
+        """Return the names of those of the cluster's Secrets that have an earlier suffix than the current one."""
+        renamed = (each.name for each in secrets if each.name != self.trust_secret)
+        return [name for name in renamed if suffix_of(name) != self.secret_suffix]
 
     @property
     def client_config(self) -> str:
         return f"{self.name}-client"
 
     def tls_secret(self, component: str) -> str:
-        return f"{self.name}-{component}-tls"
+        return f"{self.name}-{component}-tls{self.secret_suffix}"
 
     def etcd_member(self, index: int) -> str:
         """Return the name of one of the initial etcd members."""

@@ -15,7 +15,7 @@ A *replacement* after a leak takes the same steps, but waits for the pods to con
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from cryptography import x509
@@ -100,32 +100,29 @@ def activate_upcoming(authority: Authority) -> Authority:
     return Authority(authority.upcoming, None, (authority.current.cert, *authority.retired))
 
 
-def rotate(authority: Authority, cluster: str, now: datetime, *, hold: bool = False) -> tuple[Authority, str]:
+def rotate(authority: Authority, cluster: str, now: datetime, *, is_paused: bool = False) -> tuple[Authority, str]:
     """Return the CA after the next rotation step, and the reason for the step, which is "" if none is due.
 
-    `hold` suspends the steps that the clock triggers, because the caller waits for the pods instead. Wrong dates are
-    still repaired.
+    `is_paused` suspends the steps that the clock triggers, because the caller waits for the pods instead. Wrong dates
+    are still repaired.
     """
     # A CA that was created while the clock was ahead is not valid yet, and neither is anything that it has signed.
     if any(is_premature(pair.cert, now) for pair in (authority.current, authority.upcoming) if pair):
-        start = now - _SKIPPED_OVERLAP if hold else now
-        upcoming = authority.upcoming and _correct_dates(authority.upcoming, now, start)
-        step = Authority(_correct_dates(authority.current, now, start), upcoming, authority.retired)
-        return step, "correcting the dates of a CA that is not valid yet, because a clock is or was wrong"
-    if hold:
+        issued = now - _SKIPPED_OVERLAP if is_paused else now
+        upcoming = authority.upcoming and _correct_dates(authority.upcoming, now, issued)
+        corrected = Authority(_correct_dates(authority.current, now, issued), upcoming, authority.retired)
+        return corrected, "correcting the dates of a CA that is not valid yet, because a clock is or was wrong"
+    if is_paused:
         return authority, ""
-    retired = tuple(pem for pem in authority.retired if x509.load_pem_x509_certificate(pem).not_valid_after_utc > now)
-    current = authority.current.certificate
-    if authority.upcoming is not None:
-        created = authority.upcoming.certificate.not_valid_before_utc + CLOCK_SKEW
-        if now - created >= CA_OVERLAP:
-            step = Authority(authority.upcoming, None, (authority.current.cert, *retired))
-            return step, "activating the new CA: it has been distributed to all daemons"
-    elif current.not_valid_after_utc - now < CA_RENEW_BEFORE:
-        step = Authority(authority.current, _self_signed(cluster, now), retired)
-        return step, f"distributing a new CA: the current one expires on {current.not_valid_after_utc:%Y-%m-%d}"
-    if retired != authority.retired:
-        return Authority(authority.current, authority.upcoming, retired), "removing an expired CA from the trust bundle"
+    pruned = replace(authority, retired=tuple(pem for pem in authority.retired if expires_at(pem) > now))
+    expiry = expires_at(authority.current.cert)
+    if authority.upcoming is None and expiry - now < CA_RENEW_BEFORE:
+        with_successor = replace(pruned, upcoming=_self_signed(cluster, now))
+        return with_successor, f"distributing a new CA: the current one expires on {expiry:%Y-%m-%d}"
+    if authority.upcoming is not None and now - issued_at(authority.upcoming.cert) >= CA_OVERLAP:
+        return activate_upcoming(pruned), "activating the new CA: it has been distributed to all daemons"
+    if pruned != authority:
+        return pruned, "removing an expired CA from the trust bundle"
     return authority, ""
 
 
@@ -221,10 +218,12 @@ def certify(
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: datetime, *, known: bool = True) -> str:
+def renewal_reason(
+    cert: bytes, authority: Authority, sans: list[str], now: datetime, *, is_ca_distributed: bool = True
+) -> str:
     """Return why the certificate must be reissued, or "" if it is still good.
 
-    `known` is False while some daemons have not loaded the current CA.
+    `is_ca_distributed` is False while some daemons have not loaded the current CA.
     """
     try:
         certificate = x509.load_pem_x509_certificate(cert)
@@ -233,7 +232,7 @@ def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: date
     signers = [authority.current.certificate]
     # A CA that has replaced a lost one signs from the start, before all peers trust it. Until they do, the leaves of
     # the retired CAs are better than new ones. In an ordinary rotation, the CA is already older than CA_OVERLAP.
-    if not known or now - issued_at(authority.current.cert) < CA_OVERLAP:
+    if not is_ca_distributed or now - issued_at(authority.current.cert) < CA_OVERLAP:
         signers += map(x509.load_pem_x509_certificate, authority.retired)
     if not any(_signed(certificate, signer) for signer in signers):
         return "the certificate was not signed by the current CA"

@@ -1,7 +1,8 @@
 """Generate and rotate the keyring with which a cluster signs access tokens.
 
 A new key is first distributed, later activated, and removed some time after it has been replaced. The file has the
-format that `wire.token` reads: {"active": key ID, "keys": {key ID: base64 of 32 bytes}}.
+format that `wire.token` reads: {"active": key ID, "keys": {key ID: base64 of 32 bytes}}. A key ID, or `kid`, is "k1",
+"k2" and so on.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 ROTATE_AFTER = timedelta(days=30)
 ACTIVATE_AFTER = timedelta(hours=1)
@@ -21,8 +21,6 @@ REMOVE_AFTER = timedelta(days=2)
 CLOCK_SKEW = timedelta(days=1)
 """How far a recorded time may be in the future before it counts as written with a wrong clock."""
 KEY_BYTES = 32
-
-V = TypeVar("V")
 
 
 @dataclass(frozen=True)
@@ -104,23 +102,16 @@ def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tupl
         return corrected, "correcting times that are in the future, because a clock is or was wrong"
     expired = [kid for kid, when in ring.replaced.items() if kid != ring.active and now - when >= REMOVE_AFTER]
     if expired:
-        drop = set(expired)
-        return (
-            Keyring(
-                ring.active, _without(ring.keys, drop), _without(ring.created, drop), _without(ring.replaced, drop)
-            ),
-            f"removing key {expired[0]}: it was replaced {REMOVE_AFTER.days} days ago, so its tokens have expired",
-        )
+        reason = f"removing key {expired[0]}: it was replaced {REMOVE_AFTER.days} days ago, so its tokens have expired"
+        return _remove_keys(ring, set(expired)), reason
     # A key that is neither active nor replaced is being distributed. No further key is added until it signs.
     not_yet_active = [kid for kid in ring.keys if kid != ring.active and kid not in ring.replaced]
     if not_yet_active:
         newest = max(not_yet_active, key=_number)
         if now - ring.created[newest] < ACTIVATE_AFTER:
             return ring, ""
-        replaced = {**ring.replaced, ring.active: now}
-        return Keyring(
-            newest, ring.keys, ring.created, replaced
-        ), f"activating key {newest}: it has been distributed to all daemons"
+        activated = replace(ring, active=newest, replaced={**ring.replaced, ring.active: now})
+        return activated, f"activating key {newest}: it has been distributed to all daemons"
     if now - ring.created[ring.active] >= ROTATE_AFTER:
         return add_key(ring, now, random), f"distributing a new key: key {ring.active} is {ROTATE_AFTER.days} days old"
     return ring, ""
@@ -135,5 +126,10 @@ def _number(kid: str) -> int:
     return int(digits) if digits.isdigit() else 0
 
 
-def _without(items: dict[str, V], drop: set[str]) -> dict[str, V]:
-    return {key: value for key, value in items.items() if key not in drop}
+def _remove_keys(ring: Keyring, removed: set[str]) -> Keyring:
+    return Keyring(
+        ring.active,
+        keys={kid: key for kid, key in ring.keys.items() if kid not in removed},
+        created={kid: when for kid, when in ring.created.items() if kid not in removed},
+        replaced={kid: when for kid, when in ring.replaced.items() if kid not in removed},
+    )

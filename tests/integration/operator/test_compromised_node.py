@@ -6,7 +6,11 @@ import asyncio
 import base64
 import json
 import os
-from collections.abc import AsyncIterator, Callable
+import shlex
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -31,12 +35,13 @@ from curve_storage.proto import mds_pb2
 from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB
 from testkit.intruder import Intruder, Loot
-from tests.support.control_plane import ControlPlane
+from testkit.secret_watches import SecretWatches, watch_as_node
+from tests.support.control_plane import ControlPlane, program
 from tests.support.fake_kubelet import FakeKubelet
 from tests.support.kube_objects import list_manifests
 from tests.support.waiting import WaitTimeout
 
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(1200), pytest.mark.slow]
 NAMESPACE = "compromised"
 NODES = ["c0", "c1", "c2"]
 BAD_NODE = "c2"
@@ -69,9 +74,19 @@ class Site:
         return next(found, {"reason": "", "message": ""})
 
     async def secret(self, name: str) -> dict[str, str]:
-        stored = await self.kube.get_manifest(Secret, f"demo-{name}", NAMESPACE)
+        stored = await self.kube.get_manifest(Secret, f"demo-{name}{self.status.get('secretSuffix', '')}", NAMESPACE)
         assert stored is not None
         return {key: base64.b64decode(value).decode() for key, value in stored["data"].items()}
+
+    async def all_secrets(self) -> list[dict[str, Any]]:
+        return await list_manifests(self.kube, Secret, NAMESPACE)
+
+    async def remove_pods(self, node: str) -> None:
+        """Power a node off and delete its pods."""
+        self.schedulable.remove(node)
+        workloads = await self.kube.list_all(StatefulSet, NAMESPACE)
+        self.pods.dead |= {each.name for each in workloads if data_node(each) == node}
+        await self.kubectl("delete", "pods", "--field-selector", f"spec.nodeName={node}", "--force")
 
     async def kubectl(self, *arguments: str, text: str | None = None) -> None:
         done = await asyncio.to_thread(self.plane.kubectl, "-n", NAMESPACE, *arguments, text=text)
@@ -79,7 +94,7 @@ class Site:
 
     async def until(self, done: Callable[[], object]) -> None:
         try:
-            async with asyncio.timeout(150):
+            async with asyncio.timeout(400):
                 while True:
                     await self._schedule()
                     await self.pods.sync()
@@ -97,7 +112,7 @@ class Site:
         """Bind each pod to its node, and remove those that are terminating."""
         nodes = {each.name: data_node(each) for each in await self.kube.list_all(StatefulSet, NAMESPACE)}
         for pod in await self.kube.list_all(Pod, NAMESPACE):
-            node = nodes.get(pod.name.rpartition("-")[0]) or NODES[0]
+            node = nodes.get(pod.name.rpartition("-")[0]) or min(self.schedulable)
             if pod.is_deleting:
                 await self.kube.delete(Pod, pod.name, NAMESPACE, force=True)
             elif not pod.spec.node_name and node in self.schedulable:
@@ -146,7 +161,29 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
             pods.close()
             await made.operator.close()
             kubernetes.kubectl("delete", "node", *NODES)
-            kubernetes.kubectl("delete", "statefulsets", "--all", "-n", NAMESPACE)
+            kubernetes.kubectl("delete", "statefulsets,pods,secrets,configmaps", "--all", "--force", "-n", NAMESPACE)
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as made:
+        yield made
+
+
+async def watch_all_secrets(site: Site, stack: ExitStack, directory: Path) -> SecretWatches:
+    """Open a watch on every Secret as the bad node, which a pod that mounts them all entitles to that."""
+    secrets = [each["metadata"]["name"] for each in await site.all_secrets()]
+    spec = {
+        "nodeName": BAD_NODE,
+        "containers": [{"name": "c", "image": "i"}],
+        "volumes": [{"name": name, "secret": {"secretName": name}} for name in secrets],
+    }
+    site.plane.apply(
+        {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "all", "namespace": NAMESPACE}, "spec": spec}
+    )
+    kubectl = [str(program("kubectl")), f"--kubeconfig={site.plane.kubeconfig}"]
+    watches = watch_as_node(kubectl, node=BAD_NODE, namespace=NAMESPACE, secrets=secrets, directory=directory)
+    return await asyncio.to_thread(stack.enter_context, watches)
 
 
 async def write_and_verify(volume: BlockVolume, stop: asyncio.Event) -> int:
@@ -162,7 +199,7 @@ async def write_and_verify(volume: BlockVolume, stop: asyncio.Event) -> int:
 
 
 async def test_stolen_credentials_are_refused_after_the_replacement_and_io_continues(
-    site: Site, tmp_path: Path
+    site: Site, stack: ExitStack, tmp_path: Path
 ) -> None:
     await site.until(lambda: site.status["health"] == "Healthy" and not site.status["waitingFor"])
     # The client shares the files of the MDS, which the kubelet updates.
@@ -188,6 +225,8 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
     before = await intruder.try_everything()
     assert all(before.values()), before
     leaked = {name: await site.secret(name) for name in ("ca", "etcd-ca", "keyring")}
+    watches = await watch_all_secrets(site, stack, tmp_path / "watches")
+    assert {"demo-ca/tls.key", "demo-keyring/keyring.json"} <= set(watches.find_leaked(await site.all_secrets()))
 
     # No key changes while the node could read it.
     await site.kube.patch(CurveCluster, "demo", NAMESPACE, {"spec": {"credentials": {"compromisedNodes": [BAD_NODE]}}})
@@ -198,10 +237,7 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
 
     # A pod whose files are not updated holds up the switch to the new keys. The compromised node does not.
     site.pods.stale.add(slow_pod)
-    site.schedulable.remove(BAD_NODE)
-    workloads = await site.kube.list_all(StatefulSet, NAMESPACE)
-    site.pods.dead |= {each.name for each in workloads if data_node(each) == BAD_NODE}
-    await site.kubectl("delete", "pods", "--field-selector", f"spec.nodeName={BAD_NODE}", "--force")
+    await site.remove_pods(BAD_NODE)
     await site.until(lambda: site.condition["message"] == f"waiting for the pods {slow_pod} to trust the new keys")
     assert (await site.secret("ca"))["tls.crt"] == leaked["ca"]["tls.crt"]
     site.pods.stale.clear()
@@ -210,12 +246,20 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
     await site.kubectl("wait", "curvecluster/demo", "--for=condition=CredentialsReplaced", "--timeout=30s")
     after = await intruder.try_everything()
     assert not any(after.values()), after
+    assert not watches.find_leaked(await site.all_secrets())
     phases = [phase for phase, _ in groupby(site.phases) if phase]
-    assert phases == ["Isolating", "Distributing", "Switching", "Revoking", "Replaced"]
+    assert phases == ["Isolating", "Renaming", "Distributing", "Switching", "Revoking", "Replaced"]
     assert BAD_NODE not in [member["node"] for member in site.status["etcdMembers"]]
-    stored = json.dumps([each["data"] for each in await list_manifests(site.kube, Secret, NAMESPACE)])
+    stored = json.dumps([each["data"] for each in await site.all_secrets()])
     for secret in (*leaked.values(), loot.admin, loot.etcd):
         assert not any(base64.b64encode(value.encode()).decode() in stored for value in secret.values())
+
+    # A certificate that is issued later does not reach the watches either.
+    replaced = await site.secret("admin-tls")
+    await site.kubectl("delete", "secret", site.status["endpoints"]["clientSecret"])
+    await site.until(lambda: True)
+    assert (await site.secret("admin-tls"))["tls.key"] != replaced["tls.key"]
+    assert not watches.find_leaked(await site.all_secrets())
 
     stop.set()
     assert await writer > 100
@@ -223,3 +267,42 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/later", size=GiB))
     for each in (intruder, volume, cluster):
         await each.close()
+
+
+async def test_replacement_ends_after_the_only_etcd_member_was_on_the_compromised_node(
+    site: Site, tmp_path: Path
+) -> None:
+    await site.kube.patch(CurveCluster, "demo", NAMESPACE, {"spec": {"etcd": {"count": 1}}})
+    await site.until(lambda: site.status["health"] == "Healthy" and not site.status["waitingFor"])
+    (member,) = site.status["etcdMembers"]
+    files = tmp_path / "demo-mds-0" / "tls"
+    tls = {"ca": str(files / "ca.crt"), "cert": str(files / "tls.crt"), "key": str(files / "tls.key")}
+    (tmp_path / "client.yaml").write_text(json.dumps({"mds": site.status["endpoints"]["mds"], "tls": tls}))
+
+    async def curve(*arguments: str) -> str:
+        command = [str(Path(sys.executable).with_name("curve")), *arguments]
+        environment = {**os.environ, "CURVE_CLIENT_CONFIG": str(tmp_path / "client.yaml")}
+        running = asyncio.create_task(
+            asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
+        )
+        await site.until(running.done)
+        assert running.result().returncode == 0, running.result().stderr
+        return running.result().stdout
+
+    await curve("volume", "create", "/kept", "--size=1GiB")
+    await curve("metadata", "backup", str(tmp_path / "backup.db"))
+    old_ca = await site.secret("ca")
+
+    await site.kubectl("taint", "node", member["node"], f"{names.TAINT_COMPROMISED}:NoExecute")
+    await site.remove_pods(member["node"])
+    request = {"spec": {"credentials": {"compromisedNodes": [member["node"]]}}}
+    await site.kube.patch(CurveCluster, "demo", NAMESPACE, request)
+    await site.until(lambda: "`kubectl annotate" in site.condition["message"])
+    assert f"no quorum without {member['name']}" in site.condition["message"]
+
+    await site.kubectl(*shlex.split(site.condition["message"].split("`")[1])[1:])
+    await site.until(lambda: "etcd started without its data" in json.dumps(site.status))
+    await curve("metadata", "restore", str(tmp_path / "backup.db"))
+    await site.until(lambda: site.condition["reason"] == "Replaced")
+    assert (await site.secret("ca"))["tls.key"] != old_ca["tls.key"]
+    assert "/kept" in await curve("volume", "list")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import re
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -26,6 +27,7 @@ from curve_kube.credentials import from_service_account
 from curve_kube.direct import DirectConnection
 from curve_kube.objects.access import CertificateSigningRequest
 from curve_kube.objects.core import Secret
+from curve_kube.objects.custom import CurveCluster
 from curve_operator import names
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.secrets import authority_data
@@ -33,8 +35,10 @@ from curve_operator.kube.connection import connect
 from curve_operator.kube.secrets import encode
 from curve_operator.pki import authority
 from curve_storage.client import node_certificate
-from curve_storage.errors import PermissionDenied, Unavailable
+from curve_storage.client.config import load_client_config
+from curve_storage.errors import CurveError, PermissionDenied, Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, Caller, CallerRole
 from tests.support.chart_objects import only, rendered
 from tests.support.control_plane import ControlPlane
 from tests.support.ports import free_ports
@@ -71,6 +75,8 @@ class CertificateHarness:
             pod("plugin-0", "n0", "curve-csi-node"),
             pod("plugin-1", "n1", "curve-csi-node"),
             pod("controller", "n0", "curve-csi-controller"),
+            pod("controller-1", "n1", "curve-csi-controller"),
+            pod("host", "n0", "curve-volumehost"),
         )
         (directory / "ca.crt").write_bytes(self.authority.bundle())
         files = {"ca": str(directory / "ca.crt"), "cert": str(directory / "tls.crt"), "key": str(directory / "tls.key")}
@@ -91,8 +97,12 @@ class CertificateHarness:
         return KubeClient(DirectConnection(from_service_account(cluster["server"], directory), short_lived=True))
 
     def plugin(self, api: KubeClient, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
+        """Return a client that wants the certificate of a node, or an administrator's if `node` is empty."""
         now = datetime.now(UTC) + timedelta(days=days)
-        return NodeCertificate(api, node, signer, self.folder / "client.yaml", self.folder / node, lambda: now)
+        holder = Caller(CallerRole.NODE, node) if node else ADMINISTRATOR
+        return NodeCertificate(
+            api, holder, signer, self.folder / "client.yaml", self.folder / (node or "admin"), lambda: now
+        )
 
 
 @pytest.fixture(scope="module")
@@ -154,12 +164,12 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
                 await asyncio.wait_for(site.plugin(api, "n1").renew_if_needed(), 60)
         site.plane.kubectl(
             "create", "clusterrolebinding", "anybody-asks", f"--clusterrole={NAMESPACE}-curve-csi-node",
-            f"--serviceaccount={NAMESPACE}:curve-csi-controller",
+            f"--serviceaccount={NAMESPACE}:curve-volumehost",
         )  # fmt: skip
-        with pytest.raises(PermissionDenied, match="curve-csi-controller, but only"):
-            await asyncio.wait_for(
-                site.plugin(site.api("curve-csi-controller", "controller"), "n1").renew_if_needed(), 60
-            )
+        with pytest.raises(PermissionDenied, match="curve-volumehost, but only"):
+            await asyncio.wait_for(site.plugin(site.api("curve-volumehost", "host"), "n1").renew_if_needed(), 60)
+        with pytest.raises(PermissionDenied, match="unusable"):
+            await asyncio.wait_for(site.plugin(first, "").renew_if_needed(), 60)
         second = site.api("curve-csi-node", "plugin-1")
         of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").renew_if_needed())
         foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").renew_if_needed())
@@ -178,6 +188,13 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
         site.plane.apply({"apiVersion": names.API, "kind": names.KIND, "metadata": metadata, "spec": spec})
         with pytest.raises(PermissionDenied, match="compromisedNodes"):
             await asyncio.wait_for(site.plugin(second, "n1").renew_if_needed(), 60)
+        controller = site.plugin(site.api("curve-csi-controller", "controller-1"), "")
+        with pytest.raises(PermissionDenied, match="compromisedNodes"):
+            await asyncio.wait_for(controller.renew_if_needed(), 60)
+        # A token that the intruder has copied ends with its pod.
+        site.plane.kubectl("delete", "pod", "controller-1", "-n", NAMESPACE, "--force")
+        with pytest.raises(CurveError, match=r"401|pod does not exist"):
+            await asyncio.wait_for(controller.renew_if_needed(), 60)
 
         # A rollback of the release drops the list, but not the taint, which the node plugin tolerates.
         tainted = {"taints": [{"key": names.TAINT_COMPROMISED, "effect": "NoExecute"}]}
@@ -246,6 +263,58 @@ async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certif
                 await asyncio.sleep(0.1)
         assert all(node_certificate.read(tmp_path / "curve" / "certificate"))
         assert await driver._nodes.exists("n1") and not await driver._nodes.exists("no/such")
+    finally:
+        serving.cancel()
+        await driver.stop()
+
+
+async def test_controller_with_chart_arguments_gets_an_administrators_certificate_from_a_renamed_ca(
+    site: CertificateHarness, operator: KubeClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (deployment,) = (
+        each
+        for each in site.objects
+        if (each["kind"], each["metadata"]["name"]) == ("Deployment", "curve-csi-controller")
+    )
+    container = deployment["spec"]["template"]["spec"]["containers"][0]
+    site.api("curve-csi-controller", "controller")
+    monkeypatch.setattr(credentials, "_SERVICE_ACCOUNT_DIRECTORY", site.folder / "curve-csi-controller-controller")
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", site.config["clusters"][0]["cluster"]["server"].rpartition(":")[2])
+
+    # After a replacement, the CA's Secret has another name.
+    suffix = "-1-0123456789abcdef"
+    renamed = authority.new_authority("curve", datetime.now(UTC))
+    secret = {"name": f"curve-ca{suffix}", "namespace": NAMESPACE, "labels": names.labels("curve", "ca")}
+    cluster = {"metadata": {"name": "curve", "namespace": NAMESPACE}, "spec": {"nodes": ["n0"], "metaserver": {}}}
+    site.plane.apply(
+        {"apiVersion": "v1", "kind": "Secret", "metadata": secret, "data": encode(authority_data(renamed))},
+        {"apiVersion": names.API, "kind": names.KIND, **cluster},
+    )
+    await operator.patch(CurveCluster, "curve", NAMESPACE, {"status": {"secretSuffix": suffix}}, subresource="status")
+    (tmp_path / "ca.crt").write_bytes(renamed.bundle())
+    (tmp_path / "client.yaml").write_text(
+        (site.folder / "client.yaml").read_text().replace(str(site.folder), str(tmp_path))
+    )
+
+    def local(text: str) -> str:
+        return re.sub("/etc/curve|/run/curve", str(tmp_path), text)
+
+    wanted = [local(each) for each in container["args"] if each.startswith(("--client", "--certificate"))]
+    driver = Driver(parse(["controller", f"--endpoint=unix://{tmp_path}/csi.sock", "--node=n0", *wanted]))
+    await driver.start()
+    serving = asyncio.create_task(node_certificates.serve(operator, [NAMESPACE]))
+    try:
+        await until(lambda: driver._readiness_problem() is None)
+        assert driver._cluster is not None
+        # `curve` in the pod finds the same certificate through the environment.
+        environ = {each["name"]: local(each["value"]) for each in container["env"]}
+        files = load_client_config(tmp_path / "client.yaml", environ).tls
+        assert files is not None and files == driver._cluster.config.tls
+        assert authority.is_signed_by(files.cert.read_bytes(), renamed)
+        extensions = x509.load_pem_x509_certificate(files.cert.read_bytes()).extensions
+        roles = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        assert list(roles) == [x509.UniformResourceIdentifier(ADMINISTRATOR.uri)]
     finally:
         serving.cancel()
         await driver.stop()

@@ -25,28 +25,31 @@ from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import PermissionDenied
 from curve_storage.proto import filesystems_pb2
+from curve_storage.rpc.caller_identity import Caller, CallerRole
 from tests.support.fake_api_server import FakeApiServer
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
+NODE = Caller(CallerRole.NODE, "a")
 
 
 def test_certificate_check_reports_each_problem_and_renewal_is_due_with_age() -> None:
     ours, another = (tls.new_authority("curve", NOW) for _ in range(2))
     good, second = (tls.issue(ours, "node a", ["curve:node:a"], NOW) for _ in range(2))
     bundle = another.bundle() + ours.bundle()
-    assert find_certificate_problem(good.cert, good.key, bundle, "a", NOW) == ""
-    assert find_certificate_problem(b"", b"", bundle, "a", NOW) == "there is no certificate"
-    assert find_certificate_problem(good.cert[:200], good.key, bundle, "a", NOW) == "the certificate cannot be read"
-    assert find_certificate_problem(good.cert, good.key[:100], bundle, "a", NOW) == "the certificate cannot be read"
+    assert find_certificate_problem(good.cert, good.key, bundle, NODE, NOW) == ""
+    assert find_certificate_problem(b"", b"", bundle, NODE, NOW) == "there is no certificate"
+    assert find_certificate_problem(good.cert[:200], good.key, bundle, NODE, NOW) == "the certificate cannot be read"
+    assert find_certificate_problem(good.cert, good.key[:100], bundle, NODE, NOW) == "the certificate cannot be read"
     assert (
-        find_certificate_problem(good.cert, second.key, bundle, "a", NOW)
+        find_certificate_problem(good.cert, second.key, bundle, NODE, NOW)
         == "the private key does not match the certificate"
     )
     assert (
-        find_certificate_problem(good.cert, good.key, bundle, "clone", NOW) == "the certificate belongs to another node"
+        find_certificate_problem(good.cert, good.key, bundle, Caller(CallerRole.NODE, "clone"), NOW)
+        == "the certificate belongs to another node"
     )
-    assert "expired" in find_certificate_problem(good.cert, good.key, bundle, "a", NOW + tls.LEAF_LIFETIME)
-    assert "this cluster's CA" in find_certificate_problem(good.cert, good.key, another.bundle(), "a", NOW), (
+    assert "expired" in find_certificate_problem(good.cert, good.key, bundle, NODE, NOW + tls.LEAF_LIFETIME)
+    assert "this cluster's CA" in find_certificate_problem(good.cert, good.key, another.bundle(), NODE, NOW), (
         "the cluster was made anew"
     )
     assert [is_renewal_due(good.cert, ours.bundle(), NOW + timedelta(days=days)) for days in (100, 130)] == [
@@ -67,7 +70,9 @@ class Signer:
         self.trust(tls.new_authority("curve", NOW))
         files = {"ca": directory / "ca.crt", "cert": directory / "tls.crt", "key": directory / "tls.key"}
         (directory / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
-        self.plugin = NodeCertificate(cast(Any, self), "a", "s", directory / "client.yaml", directory, lambda: self.now)
+        self.plugin = NodeCertificate(
+            cast(Any, self), NODE, "s", directory / "client.yaml", directory, lambda: self.now
+        )
 
     def trust(self, authority: tls.Authority) -> None:
         self.authority = authority
@@ -80,7 +85,7 @@ class Signer:
     async def create(self, kind: Any, body: Any) -> Any:
         self.asked += 1
         self._given = base64.b64encode(
-            certify(from_manifest(kind, body), "a", self.authority, self.now + self.ahead)
+            certify(from_manifest(kind, body), NODE, self.authority, self.now + self.ahead)
         ).decode()
         return {"metadata": {"name": "r"}}
 

@@ -34,6 +34,7 @@ from curve_storage.errors import (
     Unauthenticated,
     Unavailable,
 )
+from curve_storage.rpc.caller_identity import Caller, CallerRole
 from tests.support.service_account import after_a_minute, serving_context, without_tls
 
 
@@ -267,7 +268,7 @@ async def test_only_signer_denial_causes_long_backoff(
     monkeypatch.setattr(node_certificate, "_INITIAL_POLL_DELAY", 0)
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
         api = KubeClient(DirectConnection(without_tls(server.port), short_lived=True))
-        plugin = node_certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
+        plugin = node_certificate.NodeCertificate(api, Caller(CallerRole.NODE, "n0"), "signer", tmp_path, tmp_path)
         monkeypatch.setattr(
             plugin, "renew_if_needed", lambda: plugin._request_certificate(ec.generate_private_key(ec.SECP256R1()))
         )

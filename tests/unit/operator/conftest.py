@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import copy
 import json
 from collections.abc import Callable, Mapping
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.core import Secret
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
@@ -33,6 +35,7 @@ from curve_operator.model.actions import (
     SetFinalizers,
     StoreAuthority,
     StoreKeyring,
+    StoreTrustBundle,
 )
 from curve_operator.model.observed import (
     NO_MDS,
@@ -90,7 +93,9 @@ class World:
 
     @property
     def settings(self) -> ClusterSettings:
-        return parse_cluster(from_manifest(CurveCluster, self.resource), default_image=IMAGE)
+        settings = parse_cluster(from_manifest(CurveCluster, self.resource), default_image=IMAGE)
+        secrets = (from_manifest(Secret, item) for (kind, _), item in self.objects.items() if kind == "Secret")
+        return settings.with_newest_suffix(secrets)
 
     def observed(self) -> ObservedCluster:
         return ObservedCluster(
@@ -151,17 +156,16 @@ class World:
             case Scale(name=name, replicas=replicas):
                 self.objects["StatefulSet", name]["spec"]["replicas"] = replicas
             case StoreAuthority(authority=authority):
-                values = authority_data(
-                    authority or tls.new_authority(action.secret or settings.name, self.now, action.retired)
-                )
-                self._secret(settings, action.secret or settings.ca_secret, values)
+                values = authority_data(authority or tls.new_authority(action.secret, self.now, action.retired))
+                self._secret(settings, action.secret, values)
             case IssueCertificate():
-                if action.keep:
-                    pair = tls.KeyPair(*action.keep)
-                else:
-                    pair = tls.issue(action.authority, action.common_name, list(action.sans), self.now)
+                pair = tls.issue(action.authority, action.common_name, list(action.sans), self.now)
                 values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
-                self._secret(settings, action.secret, {name: value for name, value in values.items() if value})
+                self._secret(settings, action.secret, values)
+            case StoreTrustBundle():
+                stored = self.objects.get(("Secret", action.secret), {}).get("data", {})
+                values = {key: base64.b64decode(value) for key, value in stored.items()}
+                self._secret(settings, action.secret, values | {"ca.crt": action.authority.bundle()})
             case StoreKeyring(document=document, history=history):
                 if document:
                     ring, _ = keyring.rotate(keyring.parse(document, history, self.now), self.now, random_bytes)

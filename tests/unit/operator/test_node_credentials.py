@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.pods import Pod
 from tests.support.chart_objects import only, rendered
 from tests.support.kube_objects import secret_value
 
@@ -25,10 +27,11 @@ def test_secret_that_nodes_mount_has_only_the_ca_certificates(world: Any) -> Non
 
 @pytest.mark.medium
 @pytest.mark.parametrize("off", ["csi.drivers.block=false", "csi.drivers.fs=false", "csi.logLevel=info"])
-def test_no_daemonset_pod_has_administrator_certificate(off: str) -> None:
+def test_no_csi_pod_mounts_a_secret_with_a_key(off: str) -> None:
     found = templates(off)
     for name, template in found.items():
-        assert ("demo-admin-tls" in str(template)) == name.endswith("csi-controller"), name
+        volumes = from_manifest(Pod, template).spec.volumes
+        assert {secret for volume in volumes for secret in volume.secret_names} <= {"demo-client-tls"}, name
     (asking,) = (each for each in found["curve-csi-node"]["spec"]["containers"] if "signer" in str(each["args"]))
     (host,) = found["curve-volumehost"]["spec"]["containers"]
     (directory,) = (each["value"] for each in host["env"] if each["name"] == "CURVE_NODE_CERTIFICATE_DIR")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import copy
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, cast
 
+import msgspec
 import pytest
 from cryptography import x509
 
@@ -16,24 +18,24 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.components import etcd
-from curve_operator.controllers.cluster import apply, replacement
+from curve_operator.controllers.cluster import replacement
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.secrets import parse_authority
-from curve_operator.model.actions import (
-    AdvanceReplacement,
-    ConditionUpdate,
-    IssueCertificate,
-    StoreAuthority,
-    StoreKeyring,
-)
+from curve_operator.controllers.cluster.write_secrets import SecretWriter
+from curve_operator.model.actions import ConditionUpdate, Delete, SecretAction
 from curve_operator.model.replacement import CredentialsView
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
+from curve_storage.errors import CurveError, Unavailable
 from curve_storage.telemetry.credentials import CredentialReport, digest
+from testkit.secret_watches import private_keys
 from tests.support.kube_objects import secret_value
-from tests.unit.operator.conftest import START, World, random_bytes
+from tests.unit.operator.conftest import DIRECTORIES, START, World, random_bytes
 
+pytestmark = pytest.mark.medium
 KEY_SECRETS = ("demo-ca", "demo-etcd-ca", "demo-keyring")
+ENOUGH = 45
+"""A number of reconciles within which a replacement ends."""
 
 
 class Leak:
@@ -44,6 +46,7 @@ class Leak:
         self.world = world
         self.pods = [self.pod("plugin", "n0", "demo-client-tls")]
         self.unwritable: set[str] = set()
+        self.writes: list[dict[str, Any]] = []
         self.renews = True
         """Whether the node plugin renews its certificate when that is due."""
         self.node_certificate = self._issue_to_node()
@@ -58,18 +61,29 @@ class Leak:
         metadata = {"name": name, "labels": {names.LABEL_NAME: "curve-csi"}}
         return from_manifest(Pod, {"metadata": metadata, "spec": spec, "status": {"phase": "Running"}})
 
+    def name(self, secret: str) -> str:
+        """Return the current name of the Secret that initially has this name."""
+        return secret if secret == "demo-client-tls" else secret + self.world.settings.secret_suffix
+
+    def secret_names(self) -> set[str]:
+        return {name for kind, name in self.world.objects if kind == "Secret"}
+
     def value(self, secret: str, key: str) -> bytes:
-        return secret_value(self.world.objects["Secret", secret], key)
+        return secret_value(self.world.objects["Secret", self.name(secret)], key)
 
     def key_secrets(self) -> list[dict[str, str]]:
-        return [copy.deepcopy(self.world.objects["Secret", name]["data"]) for name in KEY_SECRETS]
+        return [copy.deepcopy(self.world.objects["Secret", self.name(name)]["data"]) for name in KEY_SECRETS]
 
     def request(self, **credentials: object) -> None:
         self.world.resource["spec"]["credentials"] = credentials
 
     async def apply(self, _kind: object, manifest: dict[str, Any], _manager: str) -> None:
         """Stand in for the API server."""
-        self.world.objects["Secret", manifest["metadata"]["name"]] = manifest
+        name = manifest["metadata"]["name"]
+        if name.startswith(tuple(self.unwritable)):
+            raise Unavailable("cannot write the Secret", where=name)
+        self.world.objects["Secret", name] = manifest
+        self.writes.append(manifest)
 
     async def reconcile(self, times: int = 1) -> ConditionUpdate | None:
         world = self.world
@@ -79,15 +93,17 @@ class Leak:
                 self.node_certificate = self._issue_to_node()
             report = CredentialReport([digest(bundle)], [self.node_certificate.decode()])
             observed = replace(world.observed(), credentials=CredentialsView(self.pods, {"plugin": report}))
-            plan, _ = make_plan(world.settings, observed, world.now)
+            settings = world.settings
+            plan, _ = make_plan(settings, observed, world.now)
             for action in plan.actions:
-                if not isinstance(action, AdvanceReplacement | IssueCertificate | StoreAuthority | StoreKeyring):
+                if not isinstance(action, SecretAction):
                     world.carry_out(replace(plan, actions=[action]))
-                elif getattr(action, "secret", "") not in self.unwritable:
-                    await apply._apply_action(
-                        cast(Any, self), cast(Any, None), world.settings, observed, action, world.now
-                    )
+                    continue
+                with suppress(CurveError):
+                    await SecretWriter(cast(Any, self), settings, observed, world.now).apply(action)
             world.run_all()
+            # A rollout gives each restarted daemon some seconds to catch up.
+            world.later(seconds=20)
         return next((each for each in plan.conditions if each.type == replacement.CONDITION), None)
 
     async def phase_after(self, times: int) -> str:
@@ -95,7 +111,7 @@ class Leak:
         return condition.reason if condition else ""
 
     def _issue_to_node(self) -> bytes:
-        authority = parse_authority(self.world.observed().get(Secret, "demo-ca"))
+        authority = parse_authority(self.world.observed().get(Secret, self.name("demo-ca")))
         assert authority is not None
         return tls.issue(authority, "node", ["curve:node:n0"], self.world.now).cert
 
@@ -110,11 +126,11 @@ def is_valid(cert: bytes, now: datetime) -> bool:
     return certificate.not_valid_before_utc <= now < certificate.not_valid_after_utc
 
 
-async def test_replacement_ends_without_time_passing_and_happens_once(leak: Leak) -> None:
+async def test_replacement_ends_within_minutes_and_happens_once(leak: Leak) -> None:
     assert await leak.phase_after(1) == ""
     old = leak.value("demo-ca", "tls.crt")
     leak.request(generation=1)
-    assert await leak.phase_after(25) == "Replaced"
+    assert await leak.phase_after(ENOUGH) == "Replaced"
     assert old not in leak.value("demo-client-tls", "ca.crt")
     assert leak.value("demo-etcd-tls", "ca.crt") == leak.value("demo-etcd-ca", "tls.crt")
     assert list(keyring.parse(leak.value("demo-keyring", "keyring.json"), "", START).keys) == ["k2"]
@@ -127,10 +143,10 @@ async def test_replacement_ends_without_time_passing_and_happens_once(leak: Leak
 
 async def test_removing_the_request_is_a_change_whose_end_is_reported(leak: Leak) -> None:
     leak.request(generation=1)
-    await leak.reconcile(25)
+    await leak.reconcile(ENOUGH)
     first = leak.value("demo-ca", "tls.crt")
     leak.request()
-    assert await leak.phase_after(25) == "Replaced"
+    assert await leak.phase_after(ENOUGH) == "Replaced"
     assert first not in leak.value("demo-client-tls", "ca.crt")
 
 
@@ -138,7 +154,7 @@ async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate
     old = leak.value("demo-ca", "tls.crt")
     leak.renews = False
     leak.request(generation=1)
-    assert await leak.phase_after(25) == "Switching"
+    assert await leak.phase_after(ENOUGH) == "Switching"
     leak.world.later(days=3)
     assert await leak.phase_after(3) == "Switching"
     assert old in leak.value("demo-mds-tls", "ca.crt")
@@ -153,32 +169,138 @@ async def test_tainted_node_cannot_block_a_replacement_after_a_rollback_has_drop
     taint = Taint(key=names.TAINT_COMPROMISED, effect="NoExecute")
     leak.world.nodes[0] = replace(leak.world.nodes[0], taints=(taint,))
     leak.request(generation=1)
-    assert await leak.phase_after(25) == "Replaced"
+    assert await leak.phase_after(ENOUGH) == "Replaced"
 
 
 async def test_secrets_wait_for_one_that_cannot_be_written(leak: Leak) -> None:
     old = leak.value("demo-ca", "tls.crt")
     leak.unwritable = {"demo-etcd-ca"}
     leak.request(generation=1)
-    assert await leak.phase_after(10) == "Isolating"
+    await leak.reconcile(10)
     assert leak.value("demo-ca", "tls.crt") == old
+    assert leak.world.settings.secret_suffix.startswith("-1-"), "each attempt must not choose new names"
+    assert "Secret" not in {each.kind for each in leak.world.plan().actions if isinstance(each, Delete)}
     leak.unwritable = set()
-    assert await leak.phase_after(25) == "Replaced"
+    assert await leak.phase_after(ENOUGH) == "Replaced"
 
 
-@pytest.mark.parametrize("reconciles", [2, 9, 25])
+@pytest.mark.parametrize("reconciles", [2, 9, 20, 26, ENOUGH])
 async def test_keys_that_a_compromised_node_could_read_are_replaced_again(leak: Leak, reconciles: int) -> None:
     leak.request(compromisedNodes=["gone"])
     await leak.reconcile(reconciles)
-    leak.pods += [leak.pod("controller", "gone", "demo-admin-tls"), leak.pod("harmless", "gone", "demo-client-tls")]
+    watched = leak.name("demo-admin-tls")
+    leak.pods += [leak.pod("worker", "gone", watched), leak.pod("harmless", "gone", "demo-client-tls")]
     exposed = leak.key_secrets()
     assert await leak.phase_after(5) == "Isolating"
     assert leak.key_secrets() == exposed
     del leak.pods[1]
-    assert await leak.phase_after(25) == "Replaced"
+    assert await leak.phase_after(ENOUGH) == "Replaced"
+    assert watched not in leak.secret_names()
     assert not {value for data in exposed for value in data.values()} & {
         value for data in leak.key_secrets() for value in data.values()
     }
+
+
+async def test_no_new_key_is_ever_written_under_a_name_that_existed_before_the_request(leak: Leak) -> None:
+    watched: set[str] = set()
+    # The last request restores the original spec, which must not restore the original names.
+    for credentials in ({"generation": 1}, {}):
+        watched |= leak.secret_names()
+        leak.writes.clear()
+        leak.request(**credentials)
+        assert await leak.phase_after(ENOUGH) == "Replaced"
+        assert private_keys(leak.writes)
+        assert leak.secret_names() & watched == {"demo-client-tls"}
+        assert not private_keys(each for each in leak.writes if each["metadata"]["name"] in watched)
+
+    # The same holds for routine renewals, and after the loss of all Secrets.
+    leak.world.later(days=300)
+    await leak.reconcile(3)
+    leak.world.resource["status"]["secretSuffix"] = leak.world.settings.secret_suffix
+    for name in leak.secret_names() - {"demo-client-tls"}:
+        del leak.world.objects["Secret", name]
+    leak.renews = False
+    await leak.reconcile(3)
+    assert leak.value("demo-mds-tls", "tls.key")
+    assert not private_keys(each for each in leak.writes if each["metadata"]["name"] in watched)
+
+
+async def test_new_names_cannot_be_predicted(make_world: type[World]) -> None:
+    suffixes = set()
+    for _ in range(2):
+        leak = Leak(make_world(DIRECTORIES))
+        leak.request(generation=1)
+        await leak.reconcile(2)
+        suffixes.add(leak.world.settings.secret_suffix)
+    assert len(suffixes) == 2
+
+
+async def test_cluster_that_is_created_again_after_a_leak_avoids_the_default_names(leak: Leak) -> None:
+    leak.request(generation=1)
+    watched = leak.secret_names()
+    for name in watched:
+        del leak.world.objects["Secret", name]
+    for _ in range(4):
+        settings = leak.world.settings
+        writer = SecretWriter(cast(Any, leak), settings, leak.world.observed(), START)
+        for action in leak.world.plan().actions:
+            if isinstance(action, SecretAction):
+                await writer.apply(action)
+    assert leak.value("demo-mds-tls", "tls.key")
+    assert leak.secret_names() & watched == {"demo-client-tls"}
+
+
+async def test_keys_stay_until_the_last_pod_has_left_the_old_names(leak: Leak) -> None:
+    pod = leak.pod("objects", "n1", "demo-keyring")
+    labels = {names.LABEL_NAME: names.STORE_APPLICATION}
+    leak.pods.append(msgspec.structs.replace(pod, metadata=msgspec.structs.replace(pod.metadata, labels=labels)))
+    old = leak.key_secrets()
+    leak.request(generation=1)
+    condition = await leak.reconcile(ENOUGH)
+    assert condition is not None and condition.message.startswith("waiting for objects to restart")
+    assert leak.key_secrets() == old and "demo-keyring" in leak.secret_names()
+
+
+async def test_etcd_members_do_not_restart_together_because_the_secret_of_their_ca_is_renamed(leak: Leak) -> None:
+    leak.request(generation=1)
+    await leak.reconcile()
+    world = leak.world
+    world.objects["Secret", leak.name("demo-etcd-ca")]["metadata"]["creationTimestamp"] = "2026-01-02T00:00:00Z"
+    for pod in world.pods:
+        pod["metadata"]["creationTimestamp"] = "2026-01-01T00:00:00Z"
+        pod["status"]["containerStatuses"] = [
+            {"name": "c", "state": {"running": {"startedAt": "2026-01-01T00:00:00Z"}}}
+        ]
+    assert not world.observed().etcd.known
+    assert not [each for each in world.plan().actions if isinstance(each, Delete)]
+
+
+async def test_csi_controller_on_a_compromised_node_keeps_the_secrets_from_being_renamed(leak: Leak) -> None:
+    pod = leak.pod("controller", "gone", "demo-client-tls")
+    labels = {**pod.metadata.labels, names.LABEL_COMPONENT: "controller"}
+    leak.pods.append(msgspec.structs.replace(pod, metadata=msgspec.structs.replace(pod.metadata, labels=labels)))
+    leak.request(compromisedNodes=["gone"])
+    assert await leak.phase_after(3) == "Isolating"
+    assert not leak.world.settings.secret_suffix
+
+
+@pytest.mark.parametrize(
+    ("is_compromised", "lost_replicas", "restarts"), [(True, 24, True), (True, 20, False), (False, 24, False)]
+)
+async def test_chunkservers_restart_with_degraded_copysets_only_if_a_compromised_node_explains_them(
+    leak: Leak, is_compromised: bool, lost_replicas: int, restarts: bool
+) -> None:
+    world = leak.world
+    taints = (Taint(key=names.TAINT_COMPROMISED, effect="NoExecute"),) if is_compromised else ()
+    world.nodes[2] = replace(world.nodes[2], taints=taints)
+    world.change(3, online=False, copysets=lost_replicas)
+    world.mds = replace(world.mds, copysets_healthy=0, pools=(replace(world.mds.pools[0], copysets_healthy=0),))
+    leak.request(generation=1)
+    await leak.reconcile(10)
+    restarted = [
+        world.settings.keyring_secret in str(world.objects["StatefulSet", each]) for each in world.chunkservers()
+    ]
+    assert restarted == [restarts, restarts, False]
 
 
 @pytest.mark.parametrize("days_ahead", [2, 300, 3000])

@@ -89,19 +89,19 @@ http
   volumeMounts:
   - {name: {{ .prefix }}socket, mountPath: /csi}
 {{- end }}
-{{- /* The volume sources of the client configuration. Takes a dict with "root" and "secret" (admin or client).
-       The client Secret contains only the CA, because every node has its own certificate. */ -}}
+{{- /* The volume sources of the client configuration. The Secret contains only the CA, because the pods request their
+       certificates from the operator. The chart must mount no Secret with a key, whose name changes after a leak. */ -}}
 {{- define "curve.csi.clientSources" -}}
 - configMap:
-    name: {{ .root.Values.cluster.name }}-client
+    name: {{ .Values.cluster.name }}-client
     items: [{key: client.yaml, path: client.yaml}]
 - configMap:
-    name: {{ .root.Values.cluster.name }}-client
+    name: {{ .Values.cluster.name }}-client
     optional: true
     items: [{key: tls-mode, path: tls/tls-mode}]
-# The client Secret lacks two of these keys.
+# The Secret lacks two of these keys.
 - secret:
-    name: {{ .root.Values.cluster.name }}-{{ .secret }}-tls
+    name: {{ .Values.cluster.name }}-client-tls
     optional: true
     items:
     - {key: ca.crt, path: tls/ca.crt}

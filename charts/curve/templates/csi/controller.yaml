@@ -37,6 +37,8 @@ spec:
         - --publish-to-nodes
         {{- end }}
         - --client=/etc/curve/client.yaml
+        - --certificate-signer=operator.curve.io/{{ $.Release.Namespace }}.{{ $.Values.cluster.name }}
+        - --certificate-dir=/run/curve/certificate
         {{- range $kind, $name := $drivers }}
         - --recover={{ $kind }}={{ $name }}
         {{- end }}
@@ -45,9 +47,10 @@ spec:
         - --node-loss-after={{ $.Values.csi.nodeLoss.enabled | ternary (int $.Values.csi.nodeLoss.afterSeconds) 0 }}
         - --http=0.0.0.0:{{ $.Values.csi.controller.httpPort }}
         - --log-level={{ $.Values.csi.logLevel }}
-        {{- with $.Values.csi.controller.extraEnv }}
-        env: {{- toYaml . | nindent 8 }}
-        {{- end }}
+        env:
+        # This lets `curve` commands in this pod use the controller's certificate.
+        - {name: CURVE_NODE_CERTIFICATE_DIR, value: /run/curve/certificate}
+        {{- with $.Values.csi.controller.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
         ports:
         - {name: http, containerPort: {{ $.Values.csi.controller.httpPort }}}
         {{- include "curve.probes" (dict "startupSeconds" 300 "readinessPeriod" 5) | nindent 8 }}
@@ -59,6 +62,7 @@ spec:
         - {name: fs-socket, mountPath: /fs-csi}
         {{- end }}
         - {name: config, mountPath: /etc/curve, readOnly: true}
+        - {name: certificate, mountPath: /run/curve}
         - {name: tmp, mountPath: /tmp}
         {{- with $.Values.csi.controller.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- range $kind, $_ := $drivers }}
@@ -133,13 +137,14 @@ spec:
       {{- if eq (len $drivers) 2 }}
       - {name: fs-socket, emptyDir: {}}
       {{- end }}
+      - {name: certificate, emptyDir: {medium: Memory}}
       - {name: tmp, emptyDir: {}}
       {{- with $.Values.csi.controller.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
       - name: config
         projected:
           defaultMode: 0440
           sources:
-          {{- include "curve.csi.clientSources" (dict "root" $ "secret" "admin") | nindent 10 }}
+          {{- include "curve.csi.clientSources" $ | nindent 10 }}
 {{- if gt (int $.Values.csi.controller.replicas) 1 }}
 ---
 apiVersion: policy/v1

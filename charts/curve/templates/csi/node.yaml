@@ -101,5 +101,5 @@ spec:
         projected:
           defaultMode: 0440
           sources:
-          {{- include "curve.csi.clientSources" (dict "root" . "secret" "client") | nindent 10 }}
+          {{- include "curve.csi.clientSources" . | nindent 10 }}
 {{- end }}

@@ -57,6 +57,10 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [volumeattachments/status]
   verbs: [patch]
+# The controller requests its certificate from the operator.
+- apiGroups: [certificates.k8s.io]
+  resources: [certificatesigningrequests]
+  verbs: [create, get]
 # A backup records the UID of its namespace, and a drill ends with its namespace.
 - apiGroups: [""]
   resources: [namespaces]

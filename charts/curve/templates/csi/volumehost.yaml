@@ -97,5 +97,5 @@ spec:
           defaultMode: 0440
           sources:
           - configMap: {name: curve-volumehost}
-          {{- include "curve.csi.clientSources" (dict "root" . "secret" "client") | nindent 10 }}
+          {{- include "curve.csi.clientSources" . | nindent 10 }}
 {{- end }}

@@ -28,7 +28,7 @@ from curve_operator.clients import etcd, readyz
 from curve_operator.clients.backups import fetch_backup_view, fetch_service_members
 from curve_operator.clients.credentials import fetch_reports
 from curve_operator.clients.mds import MdsConnection, fetch_mds_view
-from curve_operator.controllers.cluster import path_conflicts, replacement, tls_mode
+from curve_operator.controllers.cluster import confirmation, path_conflicts, replacement, tls_mode
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.observed import (
@@ -59,6 +59,7 @@ async def observe(
         list_nodes(kube),
     )
     objects = OwnedObjects(manifests)
+    settings = settings.with_newest_suffix(objects.of_kind(Secret))
     # The spec lists the nodes that are compromised. They count as not ready, whatever their kubelets report.
     compromised = settings.credentials.compromised_nodes
     nodes = [replace(node, ready=False, ready_since=None) if node.name in compromised else node for node in nodes]
@@ -112,10 +113,14 @@ async def _observe_credentials(
     """Find the pods that matter for a change of the credentials or the TLS mode, including the drivers."""
     # Such a change advances only when the pods report that they have loaded the new files. At other times, only the
     # pods on compromised nodes matter.
-    changes = [each for each in (replacement, tls_mode) if each.is_pending(settings, observed)]
-    if changes:
+    predicates = []
+    if replacement.is_pending(settings, observed):
+        predicates.append(confirmation.must_confirm)
+    if tls_mode.is_pending(settings, observed):
+        predicates.append(tls_mode.must_confirm)
+    if predicates:
         pods = await kube.list_all(Pod, settings.namespace, strict=True)
-        asked = [pod for pod in pods if any(each.must_confirm(settings, observed, pod) for each in changes)]
+        asked = [pod for pod in pods if any(must_confirm(settings, observed, pod) for must_confirm in predicates)]
         return CredentialsView(pods, await fetch_reports(asked))
     pods = []
     for node in settings.credentials.compromised_nodes:

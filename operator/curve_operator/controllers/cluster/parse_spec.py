@@ -65,6 +65,7 @@ def parse_cluster(resource: CustomResource, *, default_image: str) -> ClusterSet
         snapshotclone=snapshotclone.parse_spec(reader),
         dashboard=dashboard.parse_spec(reader),
         credentials=CredentialSettings(credentials.generation, frozenset(credentials.compromised_nodes or ())),
+        secret_suffix=status.secret_suffix,
     )
     if len(settings.name) > names.MAX_CLUSTER_NAME:
         reader.problems.append(

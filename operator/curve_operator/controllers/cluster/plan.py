@@ -15,7 +15,7 @@ from curve_operator.components import COMPONENTS, dashboard, fs_worker, local_po
 from curve_operator.components.base import PlanContext, Progress
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
-from curve_operator.controllers.cluster import backup, deletion, etcd_ca
+from curve_operator.controllers.cluster import backup, deletion, etcd_ca, renaming
 from curve_operator.controllers.cluster.deletion_blockers import find_deletion_blockers
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.controllers.cluster.replacement import plan_replacement
@@ -70,9 +70,13 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
             f"annotation {names.ANNOTATION_PAUSE} to be removed; until then the operator only renews certificates"
         )
         return plan, layout
+    if step := renaming.find_missing_step(settings, observed):
+        plan.add(step)
+        plan.wait_for("the Secrets to be written under new names")
+        return plan, layout
     plan_secrets(settings, observed, now, plan)
     etcd_ca.plan_etcd_ca(settings, observed, hosts, now, plan)
-    plan_replacement(settings, observed, plan)
+    plan_replacement(context, plan)
     plan_tls_mode(settings, observed, plan)
     for node in layout.missing_nodes:
         known_nodes = ", ".join(sorted(item.name for item in observed.nodes)[:5])

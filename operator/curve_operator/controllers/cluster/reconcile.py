@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from curve_kube.client import KubeClient
+from curve_kube.objects.core import Secret
 from curve_kube.objects.custom import CurveCluster
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.clients.mds import MdsConnection
@@ -81,6 +82,7 @@ class ClusterReconciler:
             return REQUEUE_IDLE
         mds = self._connections.setdefault(f"{resource.namespace}/{resource.name}", MdsConnection())
         observed = await observe(self.kube, mds, settings, resource)
+        settings = settings.with_newest_suffix(observed.objects.of_kind(Secret))
         # `taken` has a message for each (node, path) that this spec requests but that belongs to another cluster.
         taken = await observe_path_conflicts(self.kube, settings, observed, self.namespaces)
         # A cluster that has run must continue with the paths that it has, so a conflict only excludes the new ones. For

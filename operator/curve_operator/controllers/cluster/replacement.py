@@ -1,7 +1,17 @@
-"""Plan the replacement of both CAs, all certificates and the token keys after a leak.
+"""Plan the replacement of a cluster's credentials after a leak, which any change of `spec.credentials` requests.
 
-The steps are those of a routine rotation, but each begins as soon as every pod has confirmed the previous one. No clock
-is involved. This module changes only the CAs and the keyring; `secrets` and `etcd_ca` then update the certificates.
+Three *key Secrets* hold what is replaced: the cluster's certificate authority (CA), the CA of etcd, and the keyring
+that signs tokens. All certificates follow from the CAs, and are planned elsewhere. Each key Secret records its phase:
+
+    Phase          On entry                              Ends when
+    Isolating      nothing changes                       no compromised node can read the Secrets any more
+    Renaming       the Secrets are copied to new names   all pods have restarted, and the old names are deleted
+    Distributing   new keys are added, but do not sign   all pods trust them
+    Switching      the new keys sign                     all pods use them
+    Revoking       the old keys are removed              all pods refuse them
+    Replaced       nothing changes                       never
+
+No clock is involved. If a compromised node gets access again, in any phase, the replacement returns to Isolating.
 """
 
 from __future__ import annotations
@@ -9,18 +19,21 @@ from __future__ import annotations
 from curve_kube.objects.core import Secret
 from curve_kube.objects.pods import Pod
 from curve_operator import names
-from curve_operator.controllers.cluster.etcd_ca import members_trust
+from curve_operator.components.base import PlanContext
+from curve_operator.controllers.cluster import confirmation, renaming
 from curve_operator.controllers.cluster.secrets import parse_authority, parse_keyring
-from curve_operator.kube.secrets import data
+from curve_operator.etcd import member_list
 from curve_operator.model.actions import (
     AdvanceReplacement,
     ConditionUpdate,
     IssueCertificate,
     Plan,
+    RenameSecrets,
     StoreAuthority,
     StoreKeyring,
+    StoreTrustBundle,
 )
-from curve_operator.model.observed import ObservedCluster, component_of, named_port
+from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.replacement import (
     NEVER_REQUESTED,
     Phase,
@@ -29,13 +42,9 @@ from curve_operator.model.replacement import (
     stored_replacement,
 )
 from curve_operator.model.settings import ClusterSettings
-from curve_operator.pki import authority as tls
-from curve_storage.telemetry.credentials import CredentialReport, digest
 from curve_storage.untrusted import shell_word
 
 CONDITION = "CredentialsReplaced"
-_REPORTING_APPLICATIONS = (names.APPLICATION, names.STORE_APPLICATION, "curve-csi")
-_REPORTED_FILES = ("ca.crt", "tls.crt", "keyring.json")
 _GOALS = {
     Phase.DISTRIBUTING: "to trust the new keys",
     Phase.SWITCHING: "to use the new keys",
@@ -43,11 +52,16 @@ _GOALS = {
 }
 
 
-def plan_replacement(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
-    """Plan the next step of a replacement, and report its progress. `plan` must already have the other Secrets."""
+def plan_replacement(context: PlanContext, plan: Plan) -> None:
+    """Plan the next step of a replacement, and report its progress.
+
+    Call this after the routine changes of the Secrets have been added to `plan`, because it waits for them.
+    """
+    settings = context.settings
+    observed = context.observed
     request = settings.credentials.request
-    states = {name: stored_replacement(observed.get(Secret, name)) for name in _key_secrets(settings)}
-    # A replacement that the removal of `spec.credentials` has caused ends in an equal state, but must be reported.
+    states = {name: stored_replacement(observed.get(Secret, name)) for name in settings.key_secrets}
+    # `is` tells a Secret without a record from one whose keys were replaced because `spec.credentials` was removed.
     if not request and all(state is NEVER_REQUESTED for state in states.values()):
         return
     phases = {name: state.phase if state.request == request else Phase.ISOLATING for name, state in states.items()}
@@ -57,14 +71,21 @@ def plan_replacement(settings: ClusterSettings, observed: ObservedCluster, plan:
     if problem := _find_unusable_keys(settings, observed, plan):
         _report_waiting(plan, Phase.ISOLATING if phase is Phase.REPLACED else phase, problem)
     elif exposure := _find_exposure(settings, observed):
-        # Whatever keys the Secrets hold now have leaked as well, even if a replacement has ended.
+        # The present keys and names have leaked as well, even if a replacement has ended.
         for name in (name for name, each in phases.items() if each is not Phase.ISOLATING):
             plan.add(AdvanceReplacement(name, Replacement(request, Phase.ISOLATING), f"waiting for {exposure}"))
         _report_waiting(plan, Phase.ISOLATING, exposure)
     elif phase is Phase.REPLACED:
+        # A restore of the namespace can bring back Secrets with old names.
+        renaming.plan_removal(settings, observed, plan)
         plan.conditions.append(ConditionUpdate(CONDITION, True, phase.value, _describe_result(settings, observed)))
-    elif phase is not Phase.ISOLATING and (lagging := _find_lagging(settings, observed, plan, phase)):
-        _report_waiting(plan, phase, f"{lagging} {_GOALS[phase]}")
+    elif remedy := _find_etcd_remedy(context):
+        _report_waiting(plan, phase, remedy)
+    elif phase is Phase.ISOLATING:
+        plan.add(RenameSecrets("replacing the credentials: an intruder may be watching the Secrets"))
+        _report_waiting(plan, phase, "the Secrets to be copied to new names")
+    elif unfinished := renaming.plan_removal(settings, observed, plan) or _find_unconfirmed(context, plan, phase):
+        _report_waiting(plan, phase, unfinished)
     else:
         reason = f"replacing the credentials: the phase {phase.value} has ended"
         for name in (name for name, each in phases.items() if each is phase):
@@ -74,46 +95,7 @@ def plan_replacement(settings: ClusterSettings, observed: ObservedCluster, plan:
 
 def is_pending(settings: ClusterSettings, observed: ObservedCluster) -> bool:
     """Return whether a replacement has been requested and has not ended."""
-    return any(settings.credentials.is_pending_for(observed.get(Secret, name)) for name in _key_secrets(settings))
-
-
-def must_confirm(settings: ClusterSettings, observed: ObservedCluster, pod: Pod) -> bool:
-    """Return whether a replacement waits for a pod.
-
-    A pod on a failed node cannot answer, and gets the current Secrets when the node returns.
-    """
-    node = observed.nodes_by_name.get(pod.spec.node_name)
-    if node is None or not node.ready:
-        return False
-    if node.name in settings.credentials.compromised_nodes or has_compromised_taint(node.taints):
-        return False
-    return can_report(observed, pod)
-
-
-def can_report(observed: ObservedCluster, pod: Pod) -> bool:
-    """Return whether a pod is running with credentials of this cluster, and serves a report on them.
-
-    The dashboard has no port for the report, and no I/O depends on it. A static pod cannot mount a Secret, so its
-    labels achieve nothing.
-    """
-    if pod.metadata.labels.get(names.LABEL_NAME) not in _REPORTING_APPLICATIONS or not named_port(pod, "http"):
-        return False
-    return pod.status.phase == "Running" and bool(_mounted_secrets(observed, pod))
-
-
-def _key_secrets(settings: ClusterSettings) -> list[str]:
-    """Return the names of the Secrets whose keys are replaced."""
-    return [settings.keyring_secret, *_authority_secrets(settings)]
-
-
-def _authority_secrets(settings: ClusterSettings) -> list[str]:
-    return [settings.ca_secret] if settings.etcd.external else [settings.ca_secret, settings.etcd_ca_secret]
-
-
-def _mounted_secrets(observed: ObservedCluster, pod: Pod) -> list[Secret]:
-    """Return those of the cluster's Secrets that a pod mounts."""
-    found = (observed.get(Secret, name) for volume in pod.spec.volumes for name in volume.secret_names)
-    return [secret for secret in found if secret is not None]
+    return any(settings.credentials.is_pending_for(observed.get(Secret, name)) for name in settings.key_secrets)
 
 
 def _report_waiting(plan: Plan, phase: Phase, what: str) -> None:
@@ -122,8 +104,8 @@ def _report_waiting(plan: Plan, phase: Phase, what: str) -> None:
 
 
 def _find_unusable_keys(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> str:
-    """Return what to wait for if the CAs or the keyring cannot be advanced in this reconcile, or ""."""
-    unusable = [name for name in _authority_secrets(settings) if parse_authority(observed.get(Secret, name)) is None]
+    """Return what to wait for if a key Secret is missing, malformed or being rewritten by this plan, or ""."""
+    unusable = [name for name in settings.authority_secrets if parse_authority(observed.get(Secret, name)) is None]
     if parse_keyring(observed.get(Secret, settings.keyring_secret), observed.created) is None:
         unusable.append(settings.keyring_secret)
     if unusable:
@@ -134,7 +116,7 @@ def _find_unusable_keys(settings: ClusterSettings, observed: ObservedCluster, pl
 
 
 def _find_exposure(settings: ClusterSettings, observed: ObservedCluster) -> str:
-    """Return what must happen before no compromised node can read a new key, or "".
+    """Return what must happen before no compromised node can get access to a Secret with a new name, or "".
 
     Kubernetes lets a kubelet read the Secrets of every pod that is bound to its node, even of a terminating one. A
     kubelet can undo a cordon, but cannot remove a taint.
@@ -156,52 +138,42 @@ def _find_exposure(settings: ClusterSettings, observed: ObservedCluster) -> str:
 
 
 def _gives_access_to_keys(settings: ClusterSettings, observed: ObservedCluster, pod: Pod) -> bool:
-    is_operator = pod.metadata.labels.get(names.LABEL_NAME) == "curve-operator"
-    # The node can create a static pod with that label, but it has no service account.
-    if is_operator and not pod.is_static:
+    """Return whether a pod's node can read keys, through the pod's volumes or the token of its service account."""
+    application = pod.metadata.labels.get(names.LABEL_NAME)
+    # The operator may read all Secrets. The CSI controller may create a PersistentVolume that refers to any of them.
+    is_csi_controller = application == "curve-csi" and pod.metadata.labels.get(names.LABEL_COMPONENT) == "controller"
+    # The node can create a static pod with those labels, but it has no service account.
+    if (application == "curve-operator" or is_csi_controller) and not pod.is_static:
         return True
-    return any(secret.name != settings.trust_secret for secret in _mounted_secrets(observed, pod))
+    # The trust Secret holds only the certificates of the CAs, which are public.
+    return any(secret.name != settings.trust_secret for secret in confirmation.mounted_secrets(observed, pod))
 
 
-def _find_lagging(settings: ClusterSettings, observed: ObservedCluster, plan: Plan, phase: Phase) -> str:
-    """Return who has not completed the current phase, or "" if everyone has."""
-    if any(isinstance(action, IssueCertificate) for action in plan.actions):
-        return "the Secrets of the certificates"
-    lagging = sorted(
-        pod.name
-        for pod in observed.credentials.pods
-        if must_confirm(settings, observed, pod) and not _has_confirmed(settings, observed, pod, phase)
+def _find_etcd_remedy(context: PlanContext) -> str:
+    """Return what the administrator must do if the compromised nodes have taken etcd's quorum with them, or ""."""
+    settings = context.settings
+    voters = context.membership.voters
+    lost = [each.name for each in voters if each.node in settings.credentials.compromised_nodes]
+    if not lost or 2 * len(lost) < len(voters):
+        return ""
+    # The command needs a token, which exists only once the operator has seen the loss of the quorum.
+    command = member_list.recreate_command(settings, context.membership)
+    step = f"run `{command}`" if command else "power those nodes off, run the command that this message then shows"
+    return (
+        f"etcd to be recreated, because it has no quorum without {names.abbreviate(lost)} on the compromised nodes: "
+        f"{step}, and restore a metadata backup from before the intrusion"
     )
-    if lagging:
-        return f"the pods {names.abbreviate(lagging)}"
-    if settings.etcd_ca_secret in _authority_secrets(settings):
-        etcd_ca = parse_authority(observed.get(Secret, settings.etcd_ca_secret))
-        if etcd_ca is None or not members_trust(observed, etcd_ca):
-            return "the etcd members, which restart one at a time,"
-    return ""
 
 
-def _has_confirmed(settings: ClusterSettings, observed: ObservedCluster, pod: Pod, phase: Phase) -> bool:
-    """Return whether a pod uses the current contents of its Secrets."""
-    report = observed.credentials.reports.get(pod.name)
-    if report is None:
-        # A process that is not running reads the files when it starts.
-        return any(each.state.running is None for each in pod.status.container_statuses)
-    if component_of(pod) == "etcd":
-        return phase is not Phase.SWITCHING or _is_signed_by(report, observed.get(Secret, settings.etcd_ca_secret))
-    secrets = _mounted_secrets(observed, pod)
-    contents = (data(secret, key) for secret in secrets for key in _REPORTED_FILES)
-    if not all(digest(content) in report.digests for content in contents if content):
-        return False
-    # The certificate of a node is in no Secret. The node requests a new one when the CA that signs has changed.
-    if phase is Phase.SWITCHING and any(secret.name == settings.trust_secret for secret in secrets):
-        return _is_signed_by(report, observed.get(Secret, settings.ca_secret))
-    return True
-
-
-def _is_signed_by(report: CredentialReport, ca_secret: Secret | None) -> bool:
-    authority = parse_authority(ca_secret)
-    return authority is not None and all(tls.is_signed_by(each.encode(), authority) for each in report.certificates)
+def _find_unconfirmed(context: PlanContext, plan: Plan, phase: Phase) -> str:
+    """Return what to wait for until all pods use the keys of this phase, or ""."""
+    if phase is Phase.RENAMING:
+        # No key has changed yet.
+        return ""
+    if any(isinstance(action, IssueCertificate | StoreTrustBundle) for action in plan.actions):
+        return f"the Secrets of the certificates {_GOALS[phase]}"
+    lagging = confirmation.find_lagging(context.settings, context.observed, phase)
+    return f"{lagging} {_GOALS[phase]}" if lagging else ""
 
 
 def _describe_result(settings: ClusterSettings, observed: ObservedCluster) -> str:

@@ -8,13 +8,14 @@ Secret (`is_pending_for`), the rotation of that Secret pauses.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 
 from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.components import COMPONENTS, etcd
 from curve_operator.kube.secrets import data
-from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
+from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring, StoreTrustBundle
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
@@ -34,26 +35,22 @@ def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: date
         # If the CA was lost, its certificate is still in the bundles of the other Secrets. The new bundle keeps it, so
         # that the daemons' certificates stay valid for now. They are planned in the next reconcile, when the CA exists.
         what = "its Secret cannot be parsed" if secret else "the cluster has none yet"
-        plan.add(
-            StoreAuthority(
-                None, f"creating a certificate authority because {what}", _trusted_certificates(settings, observed)
-            )
-        )
+        lost_cas = trusted_certificates(_secrets_outside_etcd(settings, observed))
+        plan.add(StoreAuthority(settings.ca_secret, None, f"creating a certificate authority because {what}", lost_cas))
         return
-    # `step` is the CA as it will be after this reconcile. The certificates are planned against that.
-    step, reason = tls.rotate(authority, settings.name, now, hold=settings.credentials.is_pending_for(secret))
+    next_ca, reason = tls.rotate(authority, settings.name, now, is_paused=settings.credentials.is_pending_for(secret))
     if reason:
-        plan.add(StoreAuthority(step, reason))
-    _plan_node_trust_bundle(settings, observed, step, plan)
+        plan.add(StoreAuthority(settings.ca_secret, next_ca, reason))
+    _plan_node_trust_bundle(settings, observed, next_ca, plan)
     for component, sans in _certificates(settings):
         existing = observed.get(Secret, settings.tls_secret(component))
         cert = data(existing, "tls.crt")
-        key = data(existing, "tls.key")
-        cause = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
-        if cause:
-            plan.add(issue_certificate(settings, step, component, sans, cause))
-        elif data(existing, "ca.crt") != step.bundle():
-            plan.add(issue_certificate(settings, step, component, sans, "the CAs changed", keep=(cert, key)))
+        if not cert or not data(existing, "tls.key"):
+            plan.add(issue_certificate(settings, next_ca, component, sans, "the certificate does not exist"))
+        elif cause := tls.renewal_reason(cert, next_ca, sans, now):
+            plan.add(issue_certificate(settings, next_ca, component, sans, cause))
+        elif data(existing, "ca.crt") != next_ca.bundle():
+            plan.add(update_bundle(settings, next_ca, component))
 
 
 def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
@@ -72,17 +69,18 @@ def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: date
 
 
 def issue_certificate(
-    settings: ClusterSettings,
-    signer: tls.Authority,
-    component: str,
-    sans: list[str],
-    cause: str,
-    keep: tuple[bytes, bytes] | None = None,
+    settings: ClusterSettings, signer: tls.Authority, component: str, sans: list[str], cause: str
 ) -> IssueCertificate:
-    """Return the action that writes a component's TLS Secret. With `keep`, only its trust bundle changes."""
+    """Return the action that writes a new certificate to a component's TLS Secret."""
     secret = settings.tls_secret(component)
     reason = f"certificate of {component}: {cause}"
-    return IssueCertificate(signer, secret, f"{settings.name}-{component}", tuple(sans), component, reason, keep)
+    return IssueCertificate(signer, secret, f"{settings.name}-{component}", tuple(sans), component, reason)
+
+
+def update_bundle(settings: ClusterSettings, authority: tls.Authority, component: str) -> StoreTrustBundle:
+    """Return the action that changes only the trust bundle in a component's TLS Secret."""
+    reason = f"certificate of {component}: the CAs changed"
+    return StoreTrustBundle(authority, settings.tls_secret(component), component, reason)
 
 
 def list_expiries(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, datetime]:
@@ -108,12 +106,11 @@ def _certificates(settings: ClusterSettings) -> list[tuple[str, list[str]]]:
 def _plan_node_trust_bundle(
     settings: ClusterSettings, observed: ObservedCluster, authority: tls.Authority, plan: Plan
 ) -> None:
-    """Plan the Secret that CSI node plugins mount, so that it holds only the CA certificates and no private key."""
+    """Plan the Secret that the CSI pods mount, which holds only the CA certificates and no private key."""
     existing = observed.get(Secret, settings.trust_secret)
     if data(existing, "ca.crt") != authority.bundle():
         cause = "trust bundle of nodes: " + ("the CAs changed" if existing else "the Secret does not exist")
-        # Keeping an empty certificate and key writes only the bundle.
-        plan.add(IssueCertificate(authority, settings.trust_secret, "", (), "client", cause, keep=(b"", b"")))
+        plan.add(StoreTrustBundle(authority, settings.trust_secret, "client", cause))
 
 
 def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
@@ -143,11 +140,17 @@ def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: dat
         plan.add(StoreKeyring(reason, document, history))
 
 
-def _trusted_certificates(settings: ClusterSettings, observed: ObservedCluster) -> tuple[bytes, ...]:
-    """Return the CA certificates that daemons and clients currently trust, excluding those of etcd."""
-    etcd_secrets = (settings.etcd_ca_secret, settings.tls_secret("etcd"), settings.tls_secret(names.ETCD_CLIENT))
-    found = [item for item in observed.objects.of_kind(Secret) if item.name not in etcd_secrets]
-    bundles = [data(item, "ca.crt") for item in found]
+def _secrets_outside_etcd(settings: ClusterSettings, observed: ObservedCluster) -> list[Secret]:
+    """Return the current Secrets whose bundles have the cluster's own CA, and not that of etcd."""
+    secrets = observed.objects.of_kind(Secret)
+    etcd_secrets = (settings.etcd_ca_secret, settings.tls_secret(etcd.NAME), settings.tls_secret(names.ETCD_CLIENT))
+    excluded = {*etcd_secrets, *settings.superseded_secrets(secrets)}
+    return [secret for secret in secrets if secret.name not in excluded]
+
+
+def trusted_certificates(secrets: Iterable[Secret | None]) -> tuple[bytes, ...]:
+    """Return the distinct CA certificates in the trust bundles of these Secrets."""
+    bundles = [data(secret, "ca.crt") for secret in secrets]
     return tuple(dict.fromkeys(pem for bundle in bundles for pem in split_pem(bundle) if tls.is_parsable(pem)))
 
 

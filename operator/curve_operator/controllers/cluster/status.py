@@ -144,6 +144,7 @@ def build_status(
         mds_leader=mds.leader,
         version=", ".join(mds.versions) or before.version,
         versions=list(mds.versions),
+        secret_suffix=settings.secret_suffix,
         endpoints=Endpoints(
             mds=settings.mds_addresses,
             etcd=context.etcd_endpoints,

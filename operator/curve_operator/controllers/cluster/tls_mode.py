@@ -10,7 +10,7 @@ from __future__ import annotations
 from curve_kube.objects.core import ConfigMap
 from curve_kube.objects.pods import Pod
 from curve_operator import names
-from curve_operator.controllers.cluster.replacement import can_report
+from curve_operator.controllers.cluster.confirmation import can_report
 from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.observed import ObservedCluster, component_of
 from curve_operator.model.settings import ClusterSettings
