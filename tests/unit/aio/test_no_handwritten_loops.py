@@ -24,7 +24,7 @@ _LEASE = "It lasts for one lease of a mount. An error must end the lease, which 
 ALLOWED = {
     "curve_storage/client/routing.py:_search": _REQUEST,
     "curve_storage/fs/client/meta/client.py:execute": _REQUEST,
-    "curve_storage/fs/maintenance/garbage.py:_delete_from_store": _REQUEST,
+    "curve_storage/fs/maintenance/garbage.py:_delete_names": _REQUEST,
     "curve_storage/snapshotclone/steps/volume_steps.py:flatten": _TASK_STEP,
     "curve_storage/snapshotclone/tasks/runner.py:_run": _TASK_STEP,
     "curve_storage/fs/client/read_cache/lease.py:run": _LEASE,
