@@ -514,7 +514,7 @@ def test_retried_demotion_of_a_primary_that_went_back_in_time_keeps_the_newer_po
     force: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_once(*arguments: Any, **options: Any) -> None:
-        if options["is_held"] and errors:
+        if options["check_marks"] and errors:
             raise errors.pop()
         await take_point(*arguments, **options)
 
