@@ -20,9 +20,10 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import external_payloads, state_machine
+from curve_storage.block.chunkserver.copyset import external_payloads
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk import writeback
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.consensus.entry import COMMAND, LogEntry
@@ -352,7 +353,7 @@ def on_simulated_disks(os: SweepOs) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         os.replace_real(patch.setattr)
         # Simulated file descriptors must not be passed to the real kernel.
-        patch.setattr(state_machine, "write_back", lambda _: None)
+        patch.setattr(writeback, "_write_back", lambda *_: None)
         patch.setattr(external_payloads, "MIN_BYTES", MIN_EXTERNAL_BYTES)
         try:
             yield

@@ -9,6 +9,7 @@ import pytest
 from curve_storage.block.chunkserver.copyset import raft_snapshot_sink, raft_snapshot_space, state_machine
 from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, ChangeIndex
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
+from curve_storage.block.chunkserver.disk import writeback
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
 from curve_storage.consensus.wal.appender import WalBatch
@@ -126,8 +127,26 @@ def segments_are_released_too_early(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A checkpoint covers data that has not been synced", COPYSET)
 def checkpoints_claim_what_is_not_synced(patch: pytest.MonkeyPatch) -> None:
-    original = state_machine._sync
-    patch.setattr(state_machine, "_sync", lambda path, handles, changes, meta: original(path, [], changes, meta))
+    patch.setattr(writeback, "_sync_in_waves", lambda files: None)
+
+
+@mutation("Only the last file of a wave of writeback is synced", COPYSET)
+def waves_are_synced_as_one_file(patch: pytest.MonkeyPatch) -> None:
+    original = writeback._sync_together
+    patch.setattr(writeback, "THREADS", 1)
+    patch.setattr(writeback, "_sync_together", lambda handles: original(handles[-1:]))
+
+
+@mutation("A checkpoint omits a changed page of a chunk's checksum table", COPYSET)
+def changed_checksums_are_not_flushed(patch: pytest.MonkeyPatch) -> None:
+    original = ChunkFile._set_entries
+
+    def set_entries(self: ChunkFile, block: int, entries: bytes) -> None:
+        before = self._changed_pages
+        original(self, block, entries)
+        self._changed_pages = before
+
+    patch.setattr(ChunkFile, "_set_entries", set_entries)
 
 
 @mutation("A checkpoint's writer table is newer than its index", COPYSET)

@@ -279,7 +279,8 @@ def _patch(disk: SimOs, put: Callable[[Any, str, Any], None], *, previous: bool)
     write_back = modules["block.chunkserver.disk.writeback"]
     put(write_back, "_libc", SimpleNamespace(sync_file_range=disk.sync_file_range))
     put(write_back, "ctypes", SimpleNamespace(get_errno=lambda: errno.EIO))
-    put(write_back, "PART", write_back.FILE_SIZE)
+    if hasattr(write_back, "PART"):
+        put(write_back, "PART", write_back.FILE_SIZE)
     file_pool = modules["block.chunkserver.disk.file_pool"]
     put(file_pool, "threading", SimpleNamespace(Event=SimEvent))
     put(file_pool.ChunkPool, "start", start_pool)

@@ -23,6 +23,7 @@ from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
 from curve_storage.block.chunkserver.metrics import ChunkServerGauges
@@ -87,8 +88,11 @@ class ChunkServer:
             config.data / "pool", config.chunk_files, self._failed_in_thread, log_size=config.log.max_size
         )
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
+        threads = DiskThreads()
+        daemon.closing.callback(threads.shutdown)
+        files = OpenFiles(config.open_chunks)
         self._context = context = CopysetContext(
-            self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed, CopysetSource, CopysetSink
+            self.pool, files, daemon.io, self.disk, self.disk.failed, CopysetSource, CopysetSink, threads
         )
         self.copysets = BlockCopysets(config.data, context, trash_retention=config.trash_retention)
         await daemon.loop.run_in_executor(daemon.io, lambda: self.pool.scan(self.copysets.count_chunk_files()))

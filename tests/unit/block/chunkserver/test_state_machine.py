@@ -16,10 +16,16 @@ from curve_storage.block.chunkserver.copyset import (
     commands,
     raft_snapshot_incoming,
     raft_snapshot_space,
-    state_machine,
 )
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk import chunk_file, file_pool, free_files, free_space, released_files
+from curve_storage.block.chunkserver.disk import (
+    chunk_file,
+    file_pool,
+    free_files,
+    free_space,
+    released_files,
+    writeback,
+)
 from curve_storage.errors import DiskFailed, Fenced, NewerVersion, StoreReadOnly
 from curve_storage.system import atomic_file
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
@@ -196,7 +202,7 @@ async def test_a_failed_sync_is_fatal(
     def broken(descriptor: int) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(state_machine.os, call, broken)
+    monkeypatch.setattr(os, call, broken)
     with pytest.raises(DiskFailed):
         await machine.checkpoint()
     assert machine.durable_index() == 0
@@ -342,7 +348,7 @@ async def test_any_crash_is_repaired_by_replay(
         atomic_file,
         chunk_directory,
         chunk_file,
-        state_machine,
+        writeback,
         released_files,
         file_pool,
         free_files,

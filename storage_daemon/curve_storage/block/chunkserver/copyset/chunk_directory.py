@@ -31,7 +31,7 @@ from typing import Final
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.missing_data import MissingData
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, prefetch_head
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile, prefetch_head
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX, LAYER_PREFIX
 from curve_storage.errors import NoSpace, Unavailable
@@ -489,7 +489,8 @@ class ChunkDirectory:
     # ---- Checkpoints
 
     def mark_dirty(self, chunk: ChunkFile) -> None:
-        """Include the chunk in the next checkpoint."""
+        """Make the next checkpoint sync the chunk, and rewrite all of its header and checksums."""
+        chunk.mark_head_changed()
         if not chunk.dirty:
             chunk.dirty = True
             self._dirty.append(chunk)
@@ -508,18 +509,17 @@ class ChunkDirectory:
         self._dirty = []
         return taken
 
-    def flush(self, chunk: ChunkFile) -> bool:
-        """Write the chunk's header and checksums to the page cache. Return False if it has been deleted or closed.
+    def flush(self, chunk: ChunkFile) -> UnsyncedFile | None:
+        """Write the chunk's header and checksums to the page cache. Return None if it has been deleted or closed.
 
         Raises:
             OSError: The write failed.
         """
         if chunk.stale:
-            return False
+            return None
         # Any change from here on belongs to the next checkpoint.
         chunk.dirty = False
-        chunk.flush()
-        return True
+        return chunk.flush()
 
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:
         """Include these changed chunks in the next checkpoint again, because the current one has failed."""

@@ -16,7 +16,6 @@ An *external payload* is the data of a large write that is stored in the chunk f
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
@@ -29,9 +28,10 @@ from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirecto
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
 from curve_storage.block.chunkserver.copyset.replica_files import ReplicaFiles
 from curve_storage.block.chunkserver.copyset.replicated_state import ReplicatedState
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, FileHandle
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
-from curve_storage.block.chunkserver.disk.writeback import write_back
+from curve_storage.block.chunkserver.disk.threads import DiskThreads
+from curve_storage.block.chunkserver.disk.writeback import sync_files
 from curve_storage.consensus.api import Buffer, CheckpointPolicy, Membership, SnapshotSink, SnapshotSource
 from curve_storage.errors import (
     Corruption,
@@ -73,8 +73,9 @@ class PeerReplicas(Protocol):
 class CopysetContext:
     """The resources that all copysets of a chunkserver share.
 
-    `io` runs syncs and blocking reads in threads. `snapshot_source` and `snapshot_sink` create the two ends of a Raft
-    snapshot, which copies a whole replica to another member.
+    `threads` runs the frequent kinds of disk work, and `io` the rest, or all of it if `threads` is omitted.
+    `snapshot_source` and `snapshot_sink` create the two ends of a Raft snapshot, which copies a whole replica to
+    another member.
     """
 
     def __init__(
@@ -86,10 +87,12 @@ class CopysetContext:
         on_failed: Callable[[CurveError], None],
         snapshot_source: Callable[[Copyset, CopysetMeta], SnapshotSource],
         snapshot_sink: Callable[[Copyset], SnapshotSink],
+        threads: DiskThreads | None = None,
     ) -> None:
         self.pool = pool
         self.files = files
         self.io = io
+        self.threads = threads or DiskThreads(shared=io)
         self.space = space
         self.on_failed = on_failed
         self.snapshot_source = snapshot_source
@@ -322,9 +325,9 @@ class Copyset(ReplicaFiles):
         return True
 
     async def _save(self, meta: CopysetMeta, changes: bytes, dirty: list[ChunkFile]) -> None:
-        handles = await self._flush(dirty)
+        await self._sync_chunks(dirty)
         encoded = copyset_meta.encode(meta)
-        await asyncio.get_running_loop().run_in_executor(self.context.io, _sync, self.path, handles, changes, encoded)
+        await asyncio.get_running_loop().run_in_executor(self.context.io, _write_meta, self.path, changes, encoded)
 
     async def save_chunks(self) -> None:
         """Sync the changed chunk files without recording a new checkpoint. The caller must hold `checkpoint_lock`.
@@ -333,19 +336,26 @@ class Copyset(ReplicaFiles):
             DiskFailed, OSError: A write or sync failed.
         """
         while self.chunks.has_dirty:
-            handles = await self._flush(self.chunks.take_dirty())
-            await asyncio.get_running_loop().run_in_executor(self.context.io, _sync_chunks, self.path, handles)
+            await self._sync_chunks(self.chunks.take_dirty())
 
-    async def _flush(self, dirty: list[ChunkFile]) -> list[FileHandle]:
-        """Write the headers of the dirty chunks that still exist to the page cache, and return the files to sync."""
-        handles = []
+    async def _sync_chunks(self, dirty: list[ChunkFile]) -> None:
+        """Write the headers and checksums of the dirty chunks that still exist, and sync their files.
+
+        Raises:
+            OSError: The kernel refused a write.
+            DiskFailed: The kernel accepted data and then failed to write it.
+        """
+        files: list[UnsyncedFile] = []
         for count, chunk in enumerate(dirty, 1):
-            handle = chunk.handle
-            if self.chunks.flush(chunk):
-                handles.append(handle)
+            if (file := self.chunks.flush(chunk)) is not None:
+                files.append(file)
             if count % _FLUSHES_PER_YIELD == 0:
                 await asyncio.sleep(0)
-        return handles
+        try:
+            await sync_files(files, self.context.threads.syncs)
+        except OSError as error:
+            # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
+            raise data_lost(error, self.path) from error
 
     # ---- Raft snapshots
 
@@ -358,20 +368,8 @@ class Copyset(ReplicaFiles):
         return self.context.snapshot_sink(self)
 
 
-def _sync_chunks(path: Path, handles: list[FileHandle]) -> None:
-    """Sync chunk files. Raise DiskFailed if the kernel accepted data and then failed to write it."""
-    try:
-        for handle in handles:
-            write_back(handle.fd)
-            os.fdatasync(handle.fd)
-    except OSError as error:
-        # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
-        raise data_lost(error, path) from error
-
-
-def _sync(path: Path, handles: list[FileHandle], changes: bytes, meta: bytes) -> None:
-    """Make a checkpoint durable. Raise DiskFailed if chunk data was lost, and OSError for other failures."""
-    _sync_chunks(path, handles)
+def _write_meta(path: Path, changes: bytes, meta: bytes) -> None:
+    """Make a checkpoint durable, after its chunk files have been synced. May raise OSError."""
     has_change_index = change_index.prepare(path, changes)
     # New chunk files must have durable names before `meta` lists them.
     fsync_directory(path)

@@ -5,6 +5,7 @@
 - `free_space`: the space that is kept free for checkpoints, the write-ahead log and other programs.
 - `pool_size`: how many chunk files to preallocate for a percentage of the free space.
 - `payload_write`: the synced write of a large payload that bypasses the write-ahead log.
-- `writeback`: gradual flushing, so that checkpoints do not delay the write-ahead log.
+- `writeback`: syncs the files of a checkpoint without delaying the write-ahead log.
+- `threads`: the threads that wait for the disk.
 - `monitor`: whether the disk is preallocating, full or failed.
 """

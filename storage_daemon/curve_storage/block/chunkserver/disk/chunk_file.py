@@ -13,9 +13,10 @@ corrupt sector in the header, the table or the data can therefore never turn dat
 have to be fetched simply has every bit set and every entry 0.
 
 Data is written to the page cache immediately, but the header and the table (together, the *head*) only at
-*checkpoints*, when the replica syncs its files. A crash can leave any mixture of old and new pages, which the replay of
-the Raft log since the last checkpoint repairs before any request is served. A large write to unwritten blocks is synced
-before its log entry instead (see `payload_write`), and the replay sets its checksums.
+*checkpoints*, when the replica syncs its files, and only the pages that have changed. A crash can leave any mixture of
+old and new pages, which the replay of the Raft log since the last checkpoint repairs before any request is served. A
+large write to unwritten blocks is synced before its log entry instead (see `payload_write`), and the replay sets its
+checksums.
 """
 
 from __future__ import annotations
@@ -63,6 +64,15 @@ _FULL_BITMAP: Final = b"\xff" * _BITMAP_SIZE
 ZERO_BLOCK: Final = bytes(BLOCK_SIZE)
 _SHIFT: Final = BLOCK_SIZE.bit_length() - 1
 """Shifting a number of bytes right by this many bits gives a number of blocks."""
+_TABLE_PAGE_SHIFT: Final = 10
+"""Shifting a block's number right by this many bits gives the page of the table that has its checksum."""
+_TABLE_PAGES: Final = BLOCKS >> _TABLE_PAGE_SHIFT
+_ALL_TABLE_PAGES: Final = (1 << _TABLE_PAGES) - 1
+_REGION_SHIFT: Final = 6
+_REGION_BLOCKS: Final = 1 << _REGION_SHIFT
+REGION_SIZE: Final = _REGION_BLOCKS * BLOCK_SIZE
+"""The size of the parts of a chunk for which the blocks written since the last checkpoint are counted."""
+_REGIONS: Final = BLOCKS >> _REGION_SHIFT
 MAX_WRITE_PIECE: Final = 128 * KiB
 """The maximum length of one write to the page cache, in bytes.
 
@@ -90,6 +100,20 @@ class FileHandle:
         fd = getattr(self, "fd", -1)
         if fd >= 0:
             os.close(fd)
+
+
+class UnsyncedFile:
+    """A chunk file whose changes are all in the page cache, and wait for a sync.
+
+    Attributes:
+        dirty_blocks: For each region of REGION_SIZE bytes, about how many of its blocks are not on the disk yet.
+    """
+
+    __slots__ = ("dirty_blocks", "handle")
+
+    def __init__(self, handle: FileHandle, dirty_blocks: bytes) -> None:
+        self.handle = handle
+        self.dirty_blocks = dirty_blocks
 
 
 def write_all(handle: FileHandle, data: Buffer, offset: int) -> None:
@@ -134,8 +158,8 @@ class ChunkFile:
     """
 
     __slots__ = (
-        "_bitmap", "_raw_table", "bad", "corrupted", "dirty", "fd", "group", "handle", "id", "path", "sn", "stale",
-        "table", "used", "volume",
+        "_bitmap", "_changed_pages", "_dirty_blocks", "_flushed_header", "_raw_table", "bad", "corrupted", "dirty",
+        "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "volume",
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
@@ -150,6 +174,12 @@ class ChunkFile:
         self._raw_table = bytearray(TABLE_SIZE)
         self.table = memoryview(self._raw_table).cast("I")
         self._bitmap = bytearray(_BITMAP_SIZE)
+        # The header as `flush` last wrote it, and a bit for each page of the table that has changed since. The first
+        # flush writes everything: after a failed write, what was read from the page cache may not be on the disk.
+        self._flushed_header = b""
+        self._changed_pages = _ALL_TABLE_PAGES
+        # See `UnsyncedFile`.
+        self._dirty_blocks = bytearray(_REGIONS)
         self.bad: set[int] = set()
         self.corrupted: set[int] = set()
         """The blocks in `bad` that were stored on this disk and then corrupted, as opposed to never having been stored.
@@ -212,6 +242,7 @@ class ChunkFile:
     def _set_bad(self, block: int) -> None:
         """Record a bad block in the file's format: its bit is set, but it has no checksum."""
         self.table[block] = 0
+        self._changed_pages |= 1 << (block >> _TABLE_PAGE_SHIFT)
         self._bitmap[block >> 3] |= 1 << (block & 7)
 
     @property
@@ -246,17 +277,33 @@ class ChunkFile:
         if length == BLOCK_SIZE:
             # This is `set_checksums` for a single block, the most common case.
             self.table[block] = crc32c(payload) or 1
+            self._changed_pages |= 1 << (block >> _TABLE_PAGE_SHIFT)
             self._bitmap[block >> 3] |= 1 << (block & 7)
             self.bad.discard(block)
         else:
             self.set_checksums(offset, block_checksums(payload))
+        self._count_dirty_blocks(block, block + (length >> _SHIFT))
         return True
+
+    def _count_dirty_blocks(self, block: int, end: int) -> None:
+        while block < end:
+            region = block >> _REGION_SHIFT
+            stop = min(end, (region + 1) << _REGION_SHIFT)
+            self._dirty_blocks[region] = min(_REGION_BLOCKS, self._dirty_blocks[region] + stop - block)
+            block = stop
+
+    def _set_entries(self, block: int, entries: bytes) -> None:
+        """Replace the entries of the table from that of `block` on."""
+        end = block + (len(entries) >> 2)
+        self._raw_table[4 * block : 4 * end] = entries
+        for page in range(block >> _TABLE_PAGE_SHIFT, ((end - 1) >> _TABLE_PAGE_SHIFT) + 1):
+            self._changed_pages |= 1 << page
 
     def set_checksums(self, offset: int, checksums: bytes) -> None:
         """Mark the blocks from `offset` on as written. Their data is in the file, and has these `block_checksums`."""
         block = offset >> _SHIFT
         count = len(checksums) >> 2
-        self._raw_table[4 * block : 4 * (block + count)] = checksums
+        self._set_entries(block, checksums)
         self._fill_bits(block, count, True)
         if self.bad:
             self.bad.difference_update(range(block, block + count))
@@ -265,7 +312,7 @@ class ChunkFile:
         """Make whole blocks read as zeros. Their disk space stays allocated, so that later writes cannot run out."""
         block = offset >> _SHIFT
         count = length >> _SHIFT
-        self._raw_table[4 * block : 4 * (block + count)] = bytes(4 * count)
+        self._set_entries(block, bytes(4 * count))
         self._fill_bits(block, count, False)
         if self.bad:
             self.bad.difference_update(range(block, block + count))
@@ -305,7 +352,7 @@ class ChunkFile:
 
     def mark_all_bad(self) -> None:
         self.bad.update(range(BLOCKS))
-        self._raw_table[:] = _BLANK_TABLE
+        self._set_entries(0, _BLANK_TABLE)
         self._bitmap[:] = _FULL_BITMAP
 
     def install(self, block: int, entry: int, data: Buffer) -> bool:
@@ -318,12 +365,30 @@ class ChunkFile:
         self.discard(block << _SHIFT, BLOCK_SIZE)
         return True
 
-    def flush(self) -> None:
-        """Write the chunk's header and checksum table to the page cache, for the caller to sync. May raise OSError."""
+    def mark_head_changed(self) -> None:
+        """Make the next `flush` write the whole head, because the copy in the file may be corrupt or incomplete."""
+        self._flushed_header = b""
+        self._changed_pages = _ALL_TABLE_PAGES
+
+    def flush(self) -> UnsyncedFile:
+        """Write the changed pages of the head to the page cache, for the caller to sync. May raise OSError."""
         header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, self.group, self.id, self.volume, self.sn) + self._bitmap
-        page = header + _CRC.pack(crc32c(header)) + _PADDING
-        done = os.pwritev(self.fd, [page, self._raw_table], 0)
-        if done != DATA_START:
+        if header != self._flushed_header:
+            self._write_head_part(header + _CRC.pack(crc32c(header)) + _PADDING, 0)
+            self._flushed_header = header
+        changed = self._changed_pages
+        if changed:
+            # One write from the first changed page to the last costs less than several.
+            first = (changed & -changed).bit_length() - 1
+            pages = memoryview(self._raw_table)[first * BLOCK_SIZE : changed.bit_length() * BLOCK_SIZE]
+            self._write_head_part(pages, HEADER_SIZE + first * BLOCK_SIZE)
+            self._changed_pages = 0
+        unsynced = UnsyncedFile(self.handle, bytes(self._dirty_blocks))
+        self._dirty_blocks = bytearray(_REGIONS)
+        return unsynced
+
+    def _write_head_part(self, pages: Buffer, position: int) -> None:
+        if os.pwritev(self.fd, [pages], position) != len(pages):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
 
     # ---- Reads

@@ -240,13 +240,19 @@ class Scrubber:
 
         Otherwise, corruption in a chunk that is never modified would go unnoticed until it is next opened.
         """
-        if chunk.dirty or chunk.stale:
-            # The next checkpoint rewrites both anyway.
+        if chunk.stale:
+            return
+        if chunk.dirty:
+            # The copy on disk is outdated, so it cannot be compared. Have the next checkpoint replace all of it.
+            chunk.mark_head_changed()
             return
         loop = asyncio.get_running_loop()
         differs = await loop.run_in_executor(copyset.context.io, chunk.head_on_disk_differs)
+        if differs and chunk.dirty:
+            # A write during the read may or may not explain the difference.
+            chunk.mark_head_changed()
         # Check again, because a checkpoint may have raced with the read in the thread.
-        if differs and not chunk.dirty and not chunk.stale and chunk.head_on_disk_differs():
+        elif differs and not chunk.stale and chunk.head_on_disk_differs():
             copyset.chunks.mark_dirty(chunk)
             _corruption_found.inc()
             log.error(
