@@ -34,7 +34,7 @@ HOT = {
     "consensus": "api config entry",
     "consensus.host": "codec context disk_watchdog flush_scheduler metrics peers proposal_limits raft_host ticker"
     " transport",
-    "consensus.multiraft": "disk_stall engine group status",
+    "consensus.multiraft": "disk_stall engine group overwrite_gate status",
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index reclamation record recovery relocation replay segment"

@@ -102,7 +102,8 @@ class PayloadStore(Protocol):
         """Return the parts of the external payload of `entry` that applying `other` may overwrite or delete.
 
         When `load` reports missing parts, the leader asks this about the later entries. If none of them accounts for a
-        part, the disk has lost it.
+        part, the disk has lost it. The leader also asks before it appends `other` while `entry` is uncommitted. `entry`
+        may then be any large command, of which only the header is given.
         """
         ...
 

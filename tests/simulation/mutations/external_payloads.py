@@ -15,6 +15,7 @@ from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk import payload_write
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.consensus.host.payload_loader import PayloadLoader
+from curve_storage.consensus.multiraft.overwrite_gate import OverwriteGate
 from curve_storage.consensus.wal.appender import WalBatch
 from tests.simulation.mutations.registry import LAYERS, PAYLOAD_SCENARIOS, PAYLOADS, mutation
 
@@ -135,3 +136,14 @@ def omitted_blocks_read_as_zeros(patch: pytest.MonkeyPatch) -> None:
 @mutation("A leader commits a write whose only copy is damaged", PAYLOAD_SCENARIOS, "only copy")
 def unreadable_writes_are_committed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PayloadLoader, "_check_superseded", _nothing)
+
+
+@mutation("A command that overwrites the payload of an uncommitted entry is appended", PAYLOAD_SCENARIOS, "retry")
+def overwrites_do_not_wait_for_the_commit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OverwriteGate, "admit", lambda *_: True)
+
+
+@mutation("A new leader appends commands before its inherited entries are committed", PAYLOAD_SCENARIOS, "inherited")
+def new_leaders_overwrite_inherited_payloads(patch: pytest.MonkeyPatch) -> None:
+    original = OverwriteGate.open
+    patch.setattr(OverwriteGate, "open", lambda self, raft: original(self, raft) or True)

@@ -119,7 +119,7 @@ def replica(machine: StorageMachine) -> Any:
 def flip_bit(machine: StorageMachine, offset: int) -> None:
     """Damage the data at an offset of the volume's first chunk."""
     copyset = replica(machine)
-    file: Any = machine.disk.get(copyset.path / chunk_file_name(copyset.chunks.ids()[0]))
+    file: Any = machine.disk.get(copyset.path / chunk_file_name(min([*copyset.chunks.ids(), *copyset.chunks.pinned])))
     file.flip(DATA_START + offset, 0)
 
 
@@ -247,6 +247,68 @@ def test_write_whose_only_copy_is_damaged_is_not_committed() -> None:
         writer.until(lambda: leader.serving and any(status.corrupt for status in leader.host.statuses()))
         followers[1].process.start()
         writer.verify()
+
+
+def test_uncommitted_retry_of_a_write_does_not_hide_the_damage_to_its_only_copy() -> None:
+    """The retry covers the same blocks, but is skipped as a duplicate, so it would never replace the damaged one."""
+    with cluster() as writer:
+        (leader, *followers), world = writer.roles(), writer.world
+        for machine in followers:
+            world.kill(machine.process, power=True)
+        writer.write(0, wait=False)
+        writer.until(lambda: writer.placed == 1)
+        first = leader.host.engine.groups[COPYSET].raft.log.entries[-1]
+        leader.host.submit(COPYSET, first.header, bytes(first.payload), lambda *_: None)
+        writer.wait(0.2)
+        flip_bit(leader, BLOCK_SIZE)
+        world.kill(leader.process, power=True)
+        leader.process.start()
+        followers[0].process.start()
+        writer.wait(10.0)
+        followers[1].process.start()
+        writer.verify()
+
+
+def test_retry_at_a_new_leader_does_not_hide_the_damage_to_the_only_copy_of_an_inherited_write() -> None:
+    with cluster() as writer:
+        (leader, *followers), world = writer.roles(), writer.world
+        for machine in followers:
+            world.kill(machine.process, power=True)
+        writer.write(0, wait=False)
+        writer.until(lambda: writer.placed == 1)
+        first = leader.host.engine.groups[COPYSET].raft.log.entries[-1]
+        retry = (first.header, bytes(first.payload))
+        writer.wait(0.2)
+        world.kill(leader.process, power=True)
+        leader.process.start()
+        followers[0].process.start()
+        writer.wait(0.1)
+        # Stop the follower between its vote and the arrival of the entry.
+        while not replica(leader).leader:
+            world.scheduler.run(1e-5)
+        world.kill(followers[0].process, power=True)
+        leader.host.submit(COPYSET, *retry, lambda *_: None)
+        writer.wait(0.2)
+        flip_bit(leader, BLOCK_SIZE)
+        world.kill(leader.process, power=True)
+        leader.process.start()
+        followers[0].process.start()
+        writer.wait(10.0)
+        followers[1].process.start()
+        writer.verify()
+
+
+def test_overlapping_large_writes_in_flight_complete_without_delay() -> None:
+    async def write_together(device: BlockVolume) -> None:
+        await asyncio.gather(*[device.write(0, bytes(SIZE)) for _ in range(4)], device.write(SIZE, bytes(BLOCK_SIZE)))
+
+    with cluster() as writer:
+        started = writer.world.scheduler.time
+        writer.run(write_together)
+        assert writer.world.scheduler.time - started < 0.5
+        writer.write(0)
+        writer.verify()
+        writer.until_equal(*writer.world.chunkservers)
 
 
 def test_follower_that_lacks_many_payloads_gets_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -439,6 +501,8 @@ CHECKS: dict[str, Callable[[], None]] = {
     "repair": test_leader_repairs_a_damaged_payload_before_it_sends_it,
     "missing": test_block_that_the_leader_cannot_supply_is_bad_on_the_follower_until_it_is_repaired,
     "only copy": test_write_whose_only_copy_is_damaged_is_not_committed,
+    "retry": test_uncommitted_retry_of_a_write_does_not_hide_the_damage_to_its_only_copy,
+    "inherited": test_retry_at_a_new_leader_does_not_hide_the_damage_to_the_only_copy_of_an_inherited_write,
     "deferred": test_deferred_discard_in_a_checkpoint_does_not_erase_a_later_payload,
     "replaced": test_snapshot_for_a_full_disk_does_not_replace_a_file_with_an_unapplied_payload,
     "emptied": test_file_with_an_unapplied_payload_outlives_its_emptied_chunk,

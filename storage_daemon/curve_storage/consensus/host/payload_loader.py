@@ -132,12 +132,10 @@ class PayloadLoader:
         The leader must not commit a write that nobody can read. It may send the entry nevertheless in two cases:
 
         - The entry has been applied. It is then committed, so another member has it too.
-        - Later entries in the log replace all missing parts. Suppose that entry 10 wrote a block, entry 11 overwrote
-          it, and a restart has set the applied index back to 5. Entry 10 now looks unapplied, and its payload is gone.
-          But only applying entry 11 can have destroyed it, so both are committed.
-
-        Disk damage passes for the second case if an uncommitted entry happens to overwrite the same parts. If that
-        entry is truncated, the parts stay bad on the follower, which never serves wrong data for them.
+        - Later entries in the log may have replaced all missing parts. Suppose that entry 10 wrote a block, entry 11
+          overwrote it, and a restart has set the applied index back to 5. Entry 10 now looks unapplied, and its payload
+          is gone. But it is committed, or no leader would have appended entry 11 (see `multiraft.overwrite_gate`). That
+          holds even if entry 11 never takes effect, and the disk is to blame.
 
         Args:
             missing_parts: A bit mask of the parts that are gone.

@@ -444,11 +444,15 @@ class MultiRaftEngine:
 
     def _propose_queued(self, group: Group, raft: Raft, now: float) -> None:
         """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
-        queue = group.queue
-        group.queue = []
+        queue = group.take_proposals(raft)
+        if not queue:
+            # They wait for a commit, after which the group is flushed again.
+            return
         try:
             index = raft.propose([(proposal.header, proposal.payload) for proposal in queue], now)
         except NotLeader as error:
+            if group.overwrite_gate is not None:
+                group.overwrite_gate.withdraw(raft.log.last + 1)
             for proposal in queue:
                 self._listener.failed(
                     proposal.token,

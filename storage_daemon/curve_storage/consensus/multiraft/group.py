@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Protocol
 
-from curve_storage.consensus.api import Buffer, Membership, StateMachine
+from curve_storage.consensus.api import Buffer, Membership, Role, StateMachine
+from curve_storage.consensus.multiraft.overwrite_gate import OverwriteGate
 from curve_storage.consensus.multiraft.version_halt import VersionHalt
 from curve_storage.consensus.payloads import PayloadStore
 from curve_storage.consensus.raft.core import Raft
@@ -55,6 +56,7 @@ class Group:
         "machine",
         "membership",
         "min_external_bytes",
+        "overwrite_gate",
         "payloads",
         "pending",
         "queue",
@@ -71,6 +73,7 @@ class Group:
         self.payloads: PayloadStore | None = getattr(machine, "payloads", None)
         # Entries of at least this size are offered to `payloads`. Without a store, no entry is large enough.
         self.min_external_bytes: int = self.payloads.min_bytes if self.payloads is not None else 1 << 40
+        self.overwrite_gate: OverwriteGate | None = OverwriteGate(self.payloads) if self.payloads is not None else None
         self.log = log
         self.raft = raft
         self.membership = membership
@@ -95,6 +98,23 @@ class Group:
         self.checkpointed_at = 0.0
         self.waiting_bytes = 0
         """Bytes of unfinished proposals. They keep WAL segments in use unless they are small enough to be relocated."""
+
+    def take_proposals(self, raft: Raft) -> list[Proposal]:
+        """Remove and return the queued proposals, up to the first one that must wait at the `overwrite_gate`."""
+        queue = self.queue
+        count = len(queue)
+        gate = self.overwrite_gate
+        # A former leader holds nothing back, so that its proposals fail at once.
+        if gate is not None and raft.role is Role.LEADER:
+            count = 0
+            if gate.open(raft):
+                first_index = raft.log.last + 1
+                for proposal in queue:
+                    if not gate.admit(first_index + count, proposal.header, proposal.payload):
+                        break
+                    count += 1
+        self.queue = queue[count:]
+        return queue[:count]
 
 
 class EngineListener(Protocol):

@@ -47,8 +47,8 @@ def may_interfere(entry: LogEntry, write: ChunkMeta) -> bool:
 def changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
     """Return the mask of the blocks that an entry can overwrite or delete in the file of the chunk `write.chunk`.
 
-    The mask is as exact as possible, because neither error is harmless. An extra bit lets real damage pass as an
-    overwrite, and a missing bit has a healthy replica reported as corrupt.
+    An extra bit only makes the entry wait until the large write is committed. A missing bit has a healthy replica
+    reported as corrupt.
     """
     if not _is_command(entry):
         return 0

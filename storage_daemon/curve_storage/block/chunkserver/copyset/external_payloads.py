@@ -166,6 +166,8 @@ class ExternalPayloads:
 
         The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost.
         """
+        if commands.operation(entry.header) != commands.WRITE:
+            return 0
         return changed_blocks(other, commands.parse_chunk_meta(entry.header))
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
