@@ -199,9 +199,7 @@ class World:
                 left: Counter[int] = Counter()
                 for node in members & set(copysets):
                     chunks = copysets[node].chunks
-                    left.update(
-                        chunk for chunk in chunks.missing_chunks if chunks.unchanged_since_indexes([chunk]) != [0]
-                    )
+                    left.update(chunk for chunk in chunks.missing_chunks if chunks.missing.recorded_index(chunk))
                 found |= {(group, chunk) for chunk, count in left.items() if count > 1}
         return found
 
