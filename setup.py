@@ -22,7 +22,7 @@ from setuptools.command.build_py import build_py
 
 HOT = {
     "aio": "eager",
-    "block.attach": "device nbd_protocol nbd_server volume_file",
+    "block.attach": "device nbd_protocol nbd_replies nbd_server volume_file",
     "block.chunkserver": "handler_context read_handlers service statistics ticket_revocations ticket_service"
     " write_handlers",
     "block.chunkserver.copyset": "allocations chunk_directory commands layer_stack layer_table missing_data"
@@ -34,7 +34,7 @@ HOT = {
     "consensus": "api config entry",
     "consensus.host": "codec context disk_watchdog flush_scheduler metrics peers proposal_limits raft_host ticker"
     " transport",
-    "consensus.multiraft": "disk_stall engine group overwrite_gate status",
+    "consensus.multiraft": "disk_stall engine group overwrite_gate requests status",
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index reclamation record recovery relocation replay segment"
@@ -46,7 +46,7 @@ HOT = {
     "fs.client.read_cache": "cache inodes policy",
     "fs.client.write_behind": "acquisition client entry_fetching lease lease_context lease_policy lease_table"
     " leased_inodes lost_changes recovery removals small_files",
-    "fs.metadata": "keys partition queries",
+    "fs.metadata": "keys partition promises queries",
     "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled leases preallocation"
     " slices zeroing",
     "fs.mount": "cached_names directory_statistics fuse_ops invalidation_poller kernel_cache lock_ops metadata_replies"

@@ -24,7 +24,7 @@ from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.kube.nodes import create_node_directory
 from curve_csi.options import Options, parse
 from curve_csi.proto import csi_pb2_grpc
-from curve_csi.recovery import controller as rounds
+from curve_csi.recovery.controller import create_recovery
 from curve_csi.replication.controller import ReplicationController
 from curve_csi.replication.guard import BlockGuard, SharedGuard
 from curve_csi.server.identity import IdentityService
@@ -80,7 +80,7 @@ class Driver:
         if options.role in ("controller", "all"):
             self._cluster = Cluster(self._load_client_config())
             if options.recover:
-                self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
+                self._background_tasks.append(asyncio.create_task(create_recovery(options, self._cluster).run()))
             # Every replication needs block volumes. One controller handles the PVCs of both drivers.
             if options.replication_namespace and options.kind == "block":
                 self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))

@@ -75,22 +75,31 @@ async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int
         Unavailable: A part of the device could not be read.
     """
     size = size_of(device)
-    place = marker_offset(size)
-    # The empty range splits off a small first read. It reveals a file system, so a volume in use costs only that read.
-    skipped = [*exclude, (FIRST_READ_SIZE, FIRST_READ_SIZE), (place, place + MARK_SIZE), (size, size)]
+    marker = marker_offset(size)
+    skipped = [*exclude, (marker, marker + MARK_SIZE)]
     if not everywhere and size > 2 * SIGNATURE_REGION_SIZE:
         skipped.append((SIGNATURE_REGION_SIZE, size - SIGNATURE_REGION_SIZE))
-    # Scan the gaps between the skipped ranges. The empty range at `size` closes the last gap.
-    ranges = list[int]()
-    done = 0
-    for start, end in sorted(skipped):
-        if start > done:
-            ranges += [done, start]
-        done = max(done, end)
-    if not await _are_zeros(device, ranges):
+    # An empty range splits off a small first read. It reveals a file system, so a volume in use costs only that read.
+    skipped.append((FIRST_READ_SIZE, FIRST_READ_SIZE))
+    if not await _are_zeros(device, _list_gaps(skipped, size)):
         return False
     # The marker's block was skipped above. It must hold zeros or a marker.
-    return not any(await read(device, place, MARK_SIZE)) or bool(await read_marker(device))
+    return not any(await read(device, marker, MARK_SIZE)) or bool(await read_marker(device))
+
+
+def _list_gaps(ranges: Iterable[tuple[int, int]], size: int) -> list[int]:
+    """Return the parts of a device that lie outside `ranges`, as alternating start and end offsets.
+
+    For example, the ranges (2, 5) and (4, 6) of a device of size 9 leave [0, 2, 6, 9].
+    """
+    gaps = list[int]()
+    position = 0
+    # The empty range at `size` closes the last gap.
+    for start, end in sorted([*ranges, (size, size)]):
+        if start > position:
+            gaps += [position, start]
+        position = max(position, end)
+    return gaps
 
 
 async def _are_zeros(device: str, ranges: Sequence[int]) -> bool:

@@ -34,11 +34,18 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
     volume may move to any node, so the default features that Linux 5.14 lacks are turned off. The metadata of
     ext4 is packed at the start, because spread over the volume it would allocate every second segment.
     """
-    if kind == "xfs":
-        # mkfs.xfs refuses an option that is given twice.
-        # `nrext64` is the feature that Linux 5.14 lacks, and -K turns the discard off.
-        features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
-        return ["mkfs.xfs", "-q", "-K", *features, *words]
+    return _xfs_command(words) if kind == "xfs" else _ext4_command(words)
+
+
+def _xfs_command(words: Sequence[str]) -> list[str]:
+    # `nrext64` is the feature that Linux 5.14 lacks. mkfs.xfs would refuse the option if the user has given it too.
+    features = [] if any("nrext64" in word for word in words) else ["-i", "nrext64=0"]
+    # -K turns the discard off.
+    return ["mkfs.xfs", "-q", "-K", *features, *words]
+
+
+def _ext4_command(words: Sequence[str]) -> list[str]:
+    # mke2fs uses only the last -E, so the user's extended options are merged with the driver's into one.
     extended = ["lazy_itable_init=1", "lazy_journal_init=1"]
     others = []
     try:

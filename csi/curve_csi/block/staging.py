@@ -107,7 +107,7 @@ class Stager:
                 # Detach after any failure, because the kubelet never unstages a volume after a final error. A volume
                 # that an earlier call has mounted keeps its device.
                 if mounts.mount_at(staging) is None:
-                    await self._detach_after_failure(number, error, request.volume_id)
+                    await self._detach_unusable(number, error, request.volume_id)
                 # Unavailable is not a final error, so the kubelet retries or unstages the volume that stays mounted.
                 elif isinstance(error, Exception):
                     raise Unavailable(
@@ -135,15 +135,16 @@ class Stager:
         if not block:
             mounts.remove_mount_point(staging)
         # This fails while any container still has the old file system, which a new mount would share.
-        await self._detach_after_failure(
+        await self._detach_unusable(
             volume_id.parse(csi_id).number, Unavailable(f"the volume {defect} on this node"), csi_id
         )
 
-    async def _detach_after_failure(self, number: int, reason: BaseException, where: str) -> None:
+    async def _detach_unusable(self, number: int, reason: BaseException, where: str) -> None:
         """Detach a volume after staging has failed, or because its attachment is dead.
 
         Raises:
-            Unavailable: The volume is still attached. This code makes the kubelet retry or unstage the volume.
+            Unavailable: The volume is still attached. The message begins with `reason`, which says why it is unusable.
+                This code makes the kubelet retry or unstage the volume.
         """
         try:
             await self._devices.release(number)
@@ -218,28 +219,33 @@ class Stager:
         report_step("growing the file system")
         try:
             await filesystem.grow(device, staging, kind)
-        # If this node does not permit an online resize, resize the file system while it is unmounted.
+        # This node does not permit an online resize.
         except FailedPrecondition:
-            await mounts.unmount(staging)
-            try:
-                await filesystem.grow_unmounted(device)
-            except CurveError as error:
-                # Mounting a half-resized file system would erase the marker by which the next call repairs it.
-                if await filesystem.is_resize_interrupted(device):
-                    raise
-                log.error(
-                    "failed to grow the file system to the size of its volume; it keeps its old size",
-                    volume=device,
-                    reason=str(error),
-                )
-            await mounts.mount(device, staging, kind, options)
+            await _grow_offline(device, staging, kind, options)
         except CurveError as error:
-            log.error(
-                "failed to grow the file system to the size of its volume; it keeps its old size",
-                volume=device,
-                reason=str(error),
-            )
+            _log_failed_growth(device, error)
         # The call was cancelled. Unmount, so that the next call repeats the resize.
         except BaseException:
             await run_cleanup(mounts.unmount(staging), device)
             raise
+
+
+async def _grow_offline(device: str, staging: str, kind: str, options: list[str]) -> None:
+    """Unmount a staged file system, grow it, and mount it again."""
+    await mounts.unmount(staging)
+    try:
+        await filesystem.grow_unmounted(device)
+    except CurveError as error:
+        # Mounting a half-resized file system would erase the marker by which the next call repairs it.
+        if await filesystem.is_resize_interrupted(device):
+            raise
+        _log_failed_growth(device, error)
+    await mounts.mount(device, staging, kind, options)
+
+
+def _log_failed_growth(device: str, error: CurveError) -> None:
+    log.error(
+        "failed to grow the file system to the size of its volume; it keeps its old size",
+        volume=device,
+        reason=str(error),
+    )

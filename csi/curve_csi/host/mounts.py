@@ -140,29 +140,37 @@ async def detach(target: str) -> None:
 
     Raises FailedPrecondition or DeadlineExceeded.
     """
-
-    def call(done: Future[int]) -> None:
-        failed = _libc.umount2(os.fsencode(target), MNT_DETACH | UMOUNT_NOFOLLOW)
-        done.set_result(ctypes.get_errno() if failed else 0)
-
     while (found := mount_at(target)) is not None:
-        # The last unmount of a FUSE file system waits for its server. Use a new thread, because a blocked pool thread
-        # would hold up later calls.
-        done: Future[int] = Future()
-        done.set_running_or_notify_cancel()
-        threading.Thread(target=call, args=(done,), daemon=True).start()
-        # The mount table decides the outcome. A call that blocks or fails does not matter if the mount has gone.
-        if not (await asyncio.wait([asyncio.wrap_future(done)], timeout=LAZY_UNMOUNT_TIMEOUT))[0]:
-            if mount_at(target) == found:
-                raise DeadlineExceeded(
-                    "the unmount call is blocked in the kernel",
-                    where=target,
-                    todo="The operation is retried automatically",
-                )
-        elif done.result() and mount_at(target) == found:
-            raise FailedPrecondition(
-                f"cannot unmount: {os.strerror(done.result())}", where=target, todo="See the node's kernel log"
+        call = _start_lazy_unmount(target)
+        returned, _ = await asyncio.wait([asyncio.wrap_future(call)], timeout=LAZY_UNMOUNT_TIMEOUT)
+        has_succeeded = bool(returned) and call.result() == 0
+        # A call that blocks or fails does not matter if the mount has gone.
+        if has_succeeded or mount_at(target) != found:
+            continue
+        if not returned:
+            raise DeadlineExceeded(
+                "the unmount call is blocked in the kernel", where=target, todo="The operation is retried automatically"
             )
+        raise FailedPrecondition(
+            f"cannot unmount: {os.strerror(call.result())}", where=target, todo="See the node's kernel log"
+        )
+
+
+def _start_lazy_unmount(target: str) -> Future[int]:
+    """Call umount2 in a new thread. The future gets the error number, or 0.
+
+    The last unmount of a FUSE file system waits for its server, and a blocked pool thread would hold up later calls.
+    """
+    outcome: Future[int] = Future()
+    # A running future cannot be cancelled, so the thread can always set its result.
+    outcome.set_running_or_notify_cancel()
+
+    def call() -> None:
+        failed = _libc.umount2(os.fsencode(target), MNT_DETACH | UMOUNT_NOFOLLOW)
+        outcome.set_result(ctypes.get_errno() if failed else 0)
+
+    threading.Thread(target=call, daemon=True).start()
+    return outcome
 
 
 def remove_mount_point(target: str) -> None:

@@ -28,8 +28,7 @@ the next attempt.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
-from itertools import compress
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from curve_csi.recovery import pod_policy
@@ -99,7 +98,7 @@ class LostNodeRecovery:
         now = self._cluster.clock.monotonic()
         self._kubelets.observe(leases, now)
         # A node that has a Lease belongs to this Kubernetes cluster.
-        self._known_nodes.update(filter(self._kubelets.version, inventory.nodes))
+        self._known_nodes.update(name for name in inventory.nodes if self._kubelets.version(name))
         # The nodes that have waited longest go first, so that the limit on concurrent tasks starves none.
         for name in sorted(inventory.nodes, key=lambda name: self._due.get(name, 0.0)):
             is_silent = inventory.nodes[name].silent_ms >= 1000 * self._after
@@ -238,53 +237,53 @@ class LostNodeRecovery:
     async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
         """Fence a lost node's volumes and file system mounts, and return the plan without those for which that failed.
 
-        The MDS checks the node's heartbeats again, because the caller's information may be stale. Raises
-        FailedPrecondition if the node has sent one since.
+        Raises FailedPrecondition if the node has sent a heartbeat in the meantime.
         """
+        tokens = await self._request_fencing(name, mounts=[each.id for each in mounts])
+        unfenced_volumes: list[int] = []
+        unfenced_filesystems: list[str] = []
 
-        async def fence(volumes: Sequence[int] = (), mounts: Sequence[int] = ()) -> Mapping[int, bytes]:
-            request = mds.FenceNodeRequest(node=name, silent_ms=int(1000 * self._after), volumes=volumes, mounts=mounts)
-            reply: mds.FenceNodeReply = await self._cluster.mds.admin.FenceNode(request, timeout=_FENCE_TIMEOUT)
-            return reply.tokens
+        async def fence_volume(number: int) -> None:
+            try:
+                await self._request_fencing(name, volumes=[number])
+            except CurveError as error:
+                unfenced_volumes.append(number)
+                await self._report_unfenced(name, f"volume {number}", error)
 
         async def evict_mount(mount: mds.HeldMount) -> None:
             # A mount without a token was released in the meantime.
-            if mount.id in tokens:
+            if mount.id not in tokens:
+                return
+            try:
                 await evict(self._cluster, mount.filesystem, mount.id, tokens[mount.id], _FENCE_TIMEOUT)
                 self._evicted[mount.id] = self._kubelets.version(name)
-
-        async def fails(work: Awaitable[object], what: str) -> bool:
-            try:
-                await work
             except CurveError as error:
-                log.warning(
-                    "failed to fence a lost node; the affected pods are not moved yet",
-                    node=name,
-                    what=what,
-                    reason=str(error),
-                )
-                message = (
-                    f"The node is lost, but {what} could not be fenced, so its pods are not moved yet. Check "
-                    "`curve status`"
-                )
-                await self._objects.record_event(name, "CurveFencingFailed", message)
-                return True
-            return False
+                unfenced_filesystems.append(mount.filesystem)
+                await self._report_unfenced(name, f"file system {mount.filesystem}", error)
 
-        # This returns a token for each mount, with which the mount is then evicted from its file system.
-        tokens = await fence(mounts=[each.id for each in mounts])
-        numbers = sorted(plan.volumes)
-        # Each volume is fenced in its own call, so that one failure does not hold up the others. The results are those
-        # of the volumes, followed by those of the mounts.
-        failed = await asyncio.gather(
-            *(fails(fence([number]), f"volume {number}") for number in numbers),
-            *(fails(evict_mount(each), f"file system {each.filesystem}") for each in mounts),
+        # Each one is fenced in its own call, so that one failure does not hold up the others.
+        await asyncio.gather(*map(fence_volume, sorted(plan.volumes)), *map(evict_mount, mounts))
+        return pod_policy.exclude_unfenced(plan, unfenced_volumes, unfenced_filesystems)
+
+    async def _request_fencing(
+        self, name: str, *, volumes: Sequence[int] = (), mounts: Sequence[int] = ()
+    ) -> Mapping[int, bytes]:
+        """Have the MDS fence `volumes`, and return for each of `mounts` the token with which it can be evicted.
+
+        The MDS checks the node's heartbeats again, because the caller's information may be stale.
+        """
+        request = mds.FenceNodeRequest(node=name, silent_ms=int(1000 * self._after), volumes=volumes, mounts=mounts)
+        reply: mds.FenceNodeReply = await self._cluster.mds.admin.FenceNode(request, timeout=_FENCE_TIMEOUT)
+        return reply.tokens
+
+    async def _report_unfenced(self, name: str, what: str, error: CurveError) -> None:
+        log.warning(
+            "failed to fence a lost node; the affected pods are not moved yet", node=name, what=what, reason=str(error)
         )
-        return pod_policy.exclude_unfenced(
-            plan,
-            [*compress(numbers, failed)],
-            [each.filesystem for each in compress(mounts, failed[len(numbers) :])],
+        message = (
+            f"The node is lost, but {what} could not be fenced, so its pods are not moved yet. Check `curve status`"
         )
+        await self._objects.record_event(name, "CurveFencingFailed", message)
 
     async def _record_events(self, name: str, plan: pod_policy.Plan) -> None:
         """Record events for the fenced node and for each deleted pod."""

@@ -27,6 +27,7 @@ from curve_kube.leader_election import LeaderElector
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.meta import is_true
+from curve_kube.replication import SiteStatus
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import idle, repeat
 from curve_storage.client.cluster import Cluster
@@ -45,6 +46,7 @@ _WATCHED_SECONDS = 60.0
 """How long after the start of a request its resource is reconciled in every round."""
 _SWEEP_SECONDS = 300.0
 """The time between two searches for what deleted resources and ended drills have left."""
+_SWEEP_RETRY_SECONDS = 60.0
 _READY = metrics.gauge(
     "curve_csi_replication_ready", "1 if a CurveReplication is Ready, and otherwise 0", ("replication",)
 )
@@ -118,14 +120,14 @@ class ReplicationController:
         found = await self._kube.list_all(CurveReplication, self._namespace, strict=True)
         _export_readiness(found)
         statuses = {each.uid: claims.status_of(each) for each in found}
-        running = {uid for uid, each in statuses.items() if each.request and each.request.is_running}
         now = self._clock.monotonic()
-        self._is_busy = bool(running)
+        self._is_busy = any(each.request and each.request.is_running for each in statuses.values())
         # The sweep runs between rounds, so that no clone can be newer than the status that it sees.
         owners = {*statuses, *(drill.uid for each in statuses.values() for drill in each.drills)}
-        if now >= self._next_sweep or self._owners - owners:
+        has_lost_owner = bool(self._owners - owners)
+        if now >= self._next_sweep or has_lost_owner:
             has_swept = await _attempt(self._sweep(found))
-            self._next_sweep = now + (_SWEEP_SECONDS if has_swept else 6 * _RECONCILE_SECONDS)
+            self._next_sweep = now + (_SWEEP_SECONDS if has_swept else _SWEEP_RETRY_SECONDS)
         self._owners = owners
         self._workers = {
             uid: self._workers.get(uid)
@@ -134,16 +136,23 @@ class ReplicationController:
         }
         # No drill may run in these namespaces, because they have replicated PVCs.
         namespaces = {each.settings.claims.namespace for each in found}
-        rounds = []
-        for resource, (uid, worker) in zip(found, self._workers.items(), strict=True):
-            is_edited = resource.metadata.generation != statuses[uid].observed_generation
-            # The user's command waits until the status shows the PVCs as bound, which can be after the request ends.
-            request = statuses[uid].request
-            is_watched = request is not None and 0 <= self._clock.wall() - request.started < _WATCHED_SECONDS
-            if uid in running or is_edited or is_watched or now >= worker.due:
+        reconciliations = []
+        for resource in found:
+            worker = self._workers[resource.uid]
+            if self._is_urgent(resource, statuses[resource.uid]) or now >= worker.due:
                 worker.due = now + _RECONCILE_SECONDS
-                rounds.append(_attempt(worker.reconciler.reconcile(resource, namespaces)))
-        await asyncio.gather(*rounds)
+                reconciliations.append(_attempt(worker.reconciler.reconcile(resource, namespaces)))
+        await asyncio.gather(*reconciliations)
+
+    def _is_urgent(self, resource: CurveReplication, status: SiteStatus) -> bool:
+        """Return whether a user is waiting for a resource, which is then reconciled in every round."""
+        is_edited = resource.metadata.generation != status.observed_generation
+        request = status.request
+        if request is None:
+            return is_edited
+        # The user's command waits until the status shows the PVCs as bound, which can be after the request ends.
+        is_watched = 0 <= self._clock.wall() - request.started < _WATCHED_SECONDS
+        return is_edited or request.is_running or is_watched
 
     async def _sweep(self, found: list[CurveReplication]) -> None:
         """Delete the clones of ended drills, and the replications that this driver has made for deleted resources."""

@@ -59,11 +59,16 @@ class Guard:
         return await self._kube.list_all(CurveReplication, self._namespace, strict=True, missing_ok=True)
 
     async def _read_claim(self, request: csi.CreateVolumeRequest) -> PersistentVolumeClaim | None:
-        """Return the PVC of a request. The provisioner also repeats those of deleted PVCs, to delete the result."""
+        """Return the PVC for which a request was made, or None if it names none or that PVC is gone.
+
+        The provisioner repeats the request of a deleted PVC in order to delete the result. A new PVC may have the same
+        name by then, so the UID is compared too.
+        """
         namespace, name, _ = claim_of(claim_labels(request.parameters))
         claim = await self._kube.get(PersistentVolumeClaim, name, namespace) if name else None
-        # The request's name ends with the UID, which the provisioner can be told to shorten.
-        return claim if claim and request.name.rpartition("-")[2] in claim.uid.replace("-", "") else None
+        # The request is named `pvc-UID`. The provisioner can be told to shorten the UID, so only a part is compared.
+        part_of_uid = request.name.rpartition("-")[2]
+        return claim if claim and part_of_uid in claim.uid.replace("-", "") else None
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         response: csi.CreateVolumeResponse

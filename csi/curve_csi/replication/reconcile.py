@@ -129,10 +129,10 @@ class Reconciler:
             except (InvalidArgument, FailedPrecondition, PoolFull) as error:
                 status = with_request(status, request, state="Failed", message=str(error))
         is_seeding = site.role == pb.ROLE_STANDBY and site.phase == pb.PHASE_SEEDING
-        # Until the first copy has arrived, it is normal for a PVC to lack its data, so only conflicts are problems.
-        # At other times no state is named, which makes `describe_problems` report the messages of all PVCs.
-        reported_states = ["Conflict"] if is_seeding else []
-        return status, problem or requests.describe_problems(status.claims, *reported_states)
+        if is_seeding:
+            # Until the first copy has arrived, it is normal for a PVC to lack its data, so only conflicts are problems.
+            return status, problem or requests.describe_problems(status.claims, "Conflict")
+        return status, problem or requests.describe_problems(status.claims)
 
     async def _get_or_create(self, resource: CurveReplication, before: SiteStatus) -> pb.Replication:
         """Return the service's replication for a resource, and create it if there is none."""

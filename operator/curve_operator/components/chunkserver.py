@@ -133,7 +133,15 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         empty = Storage()
         pods = options_of(empty, reader.common, {})
         return StorageSettings(
-            None, (), (), empty.port, empty.http_port, False, _pools(reader, empty), pods, enabled=False
+            node_selector=None,
+            requests=(),
+            disks=(),
+            port=empty.port,
+            http_port=empty.http_port,
+            wipe_devices=False,
+            pools=_pools(reader, empty),
+            pods=pods,
+            enabled=False,
         )
     if storage.port == storage.http_port:
         reader.problems.append(f"storage.port and storage.httpPort are both {storage.port}: give two ports")

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 from curve_operator.components import chunkserver, metaserver
 from curve_operator.model.observed import ObservedCluster
-from curve_operator.model.placement import ClusterLayout, Slot, compute_layout
+from curve_operator.model.placement import ClusterLayout, Slot
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import zone_spread
+from curve_operator.planning.chunkserver_placement import compute_layout
 from curve_operator.planning.metaserver_placement import with_metaservers
 
 

@@ -79,13 +79,13 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
 
 def _parse_members_annotation(reader: SpecReader, text: str) -> tuple[tuple[str, str], ...]:
     """Parse the `etcd-members` annotation into (name suffix, node) pairs."""
-    claims = reader.spec.etcd.volume_claim is not None
+    uses_host_paths = reader.spec.etcd.volume_claim is None
     found = {}
     for part in filter(None, map(str.strip, text.split(","))):
         match = _MEMBER_ENTRY.fullmatch(part)
         # An entry must name a node exactly if the members use host directories.
-        if match is None or claims == bool(match[2]):
-            example = "etcd-a,etcd-3f09c1" if claims else "etcd-a=node-1,etcd-3f09c1=node-2"
+        if match is None or bool(match[2]) != uses_host_paths:
+            example = "etcd-a=node-1,etcd-3f09c1=node-2" if uses_host_paths else "etcd-a,etcd-3f09c1"
             reader.problems.append(
                 f"annotation {names.ANNOTATION_ETCD_MEMBERS} has the invalid entry {part!r}: use the format {example}"
             )

@@ -151,9 +151,9 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def pool_of(desired: MetaserverSettings) -> CreatePool:
-    # With 0 copysets, their number grows with the metaservers. The last 0 sets no minimum scatter width, which is the
+    # With 0 copysets, their number grows with the metaservers. No minimum is set for the scatter width, which is the
     # number of other servers with which each one shares copysets.
-    return CreatePool(META_POOL, desired.replicas, desired.zones, desired.copysets, 0, meta=True)
+    return CreatePool(META_POOL, desired.replicas, desired.zones, desired.copysets, scatter_width=0, meta=True)
 
 
 def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
@@ -173,7 +173,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     leaving = plan_scale_in(context.observed, disks, context.now, plan)
     if desired is None or create is None:
         # Without metaservers, the component counts as serving and up to date, so that it holds up nothing.
-        return Progress(True, True)
+        return Progress(serves=True, done=True)
     if len(layout.metaservers) < desired.count:
         plan.wait_for(
             f"nodes for metaservers: only {len(layout.metaservers)} of {desired.count} can be placed; add nodes, or "

@@ -116,7 +116,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     # Users wait for this condition after adding a bucket, so pods without that bucket must not make it true.
     if ready >= desired.count and not done:
         plan.conditions.append(ConditionUpdate(CONDITION, None, "Updating", "the pods have the previous settings"))
-        return Progress(True, False)
+        return Progress(serves=True, done=False)
     secrets = " and ".join(filter(None, (desired.credentials_secret, desired.keys_secret, desired.users_secret)))
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
     report_readiness(plan, observed, CONDITION, NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint)

@@ -213,7 +213,8 @@ def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
         waste = status.size - status.used
         # While etcd is full, even a tenth of the database is worth reclaiming.
         if full:
-            return waste >= status.size // 10 > 0
+            tenth = status.size // 10
+            return tenth > 0 and waste >= tenth
         return waste >= max(MIN_DEFRAGMENT_BYTES, status.size // 2)
 
     member = min(

@@ -82,5 +82,5 @@ def _running(observed: ObservedCluster) -> dict[str, int]:
         name = pod.metadata.labels.get(names.LABEL_DAEMON)
         if name and is_up(pod) and (view := observed.view_of(name)) and view.serving:
             daemons.setdefault(view.id, set()).add(name)
-    # An ID that matches several pods is ambiguous, and is unretired out.
+    # An ID that matches several pods is ambiguous, and is left out.
     return {min(found): daemon_id for daemon_id, found in daemons.items() if len(found) == 1}

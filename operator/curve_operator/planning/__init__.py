@@ -2,6 +2,7 @@
 
 - `manifests` builds the desired Kubernetes objects, and `rollout` applies changes one failure domain at a time.
 - `scale_in` drains and removes disks, unless `pool_shortage` finds that their pool needs them.
+- `chunkserver_placement` gives each disk a chunkserver, and `pool_zones` chooses its zone.
 - `zone_spread`, `mds_spread` and `metaserver_placement` put replicas and pods on separate nodes.
 
 A change to a rendered pod template restarts the pods of every existing cluster when the operator is upgraded.

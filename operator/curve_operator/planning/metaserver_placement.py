@@ -26,8 +26,10 @@ from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.model.daemon_ids import status_entries
 from curve_operator.model.observed import ObservedCluster
-from curve_operator.model.placement import ClusterLayout, Node, Slot, claim_slots, zones_of
+from curve_operator.model.placement import ClusterLayout, Node, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, MetaserverSettings, NodeRequest
+from curve_operator.planning.chunkserver_placement import claim_slots
+from curve_operator.planning.pool_zones import zones_of
 from curve_storage.model.pool_names import DEFAULT_POOL
 
 

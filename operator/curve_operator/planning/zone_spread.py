@@ -61,7 +61,7 @@ def advance_spread(
     # The move starts only if each disk then has a real zone, and there are enough different ones.
     after = [_begin_move(slot, own_zones) for slot in slots]
     lacks_real_zone = any(slot.has_simulated_zone and not slot.target_zone for slot in after)
-    zones_after = {zone for zone, _server in (slot.reported_domain for slot in after)}
+    zones_after = {slot.reported_domain.zone for slot in after}
     if lacks_real_zone or len(zones_after) < desired.zones:
         nodes = len({slot.node for slot in slots})
         return tuple(slots), SpreadProgress(
@@ -107,7 +107,7 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
     capacity: Counter[str] = Counter()
     for slot in after:
         if (view := observed.view_of(slot.name)) and view.accepts_replicas:
-            capacity[slot.reported_domain[0]] += view.capacity
+            capacity[slot.reported_domain.zone] += view.capacity
     if len(capacity) < desired.zones:
         return SpreadProgress(
             WAITING, f"disks must be in service in {desired.zones} zones first, but are in {len(capacity)}"

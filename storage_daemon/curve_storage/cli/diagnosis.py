@@ -46,7 +46,9 @@ def show_findings(findings: Sequence[Finding], output: Format) -> None:
     """Print findings, most important first, and exit with status 8, 9 or 10 unless the first is only informational."""
     show_result(findings, render.render_findings, output)
     if findings and (first := findings[0]).severity != INFO:
-        raise typer.Exit(10 if first.scope == CLAIM else 8 if first.severity == CRITICAL else 9)
+        if first.scope == CLAIM:
+            raise typer.Exit(10)
+        raise typer.Exit(8 if first.severity == CRITICAL else 9)
 
 
 def exit_with_verdict(explanations: Sequence[Explanation]) -> None:

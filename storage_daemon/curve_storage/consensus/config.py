@@ -80,14 +80,13 @@ def scaled_raft_config(
         former: The election timeout before this process restarted, or 0 if there was none.
         max_apply_entries: See `RaftConfig`.
     """
-    scale = election_timeout / 1.0
     return RaftConfig(
-        heartbeat=0.12 * scale,
-        quiet_heartbeat=0.24 * scale,
+        heartbeat=0.12 * election_timeout,
+        quiet_heartbeat=0.24 * election_timeout,
         election_timeout=election_timeout,
-        lease=0.6 * scale,
+        lease=0.6 * election_timeout,
         former_lease=0.6 * former,
-        pause=0.5 * scale,
+        pause=0.5 * election_timeout,
         max_apply_entries=max_apply_entries,
     )
 

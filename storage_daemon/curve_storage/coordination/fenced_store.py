@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import MAX_TXN_OPERATIONS, EtcdClient
@@ -26,6 +27,16 @@ from curve_storage.errors import Aborted, CurveError, InvalidArgument, NotFound,
 _SLOTS = 64
 MAX_COMMIT_OPERATIONS = MAX_TXN_OPERATIONS - 1
 """One operation of each transaction is needed to record the commit's ID in its slot."""
+
+
+class _Acknowledged(NamedTuple):
+    """The etcd revision of an acknowledged commit, and the slot whose key has recorded it."""
+
+    revision: int
+    slot: int
+
+
+_NO_COMMIT = _Acknowledged(revision=0, slot=0)
 
 
 class FencedStore:
@@ -45,8 +56,8 @@ class FencedStore:
         self._free = list(range(_SLOTS))
         self._slot_semaphore = asyncio.Semaphore(_SLOTS)
         self._count = 0
-        self._newest = (0, 0)
-        """The etcd revision of this leader's newest acknowledged commit, or 0, and the slot whose key recorded it."""
+        self._newest = _NO_COMMIT
+        """This leader's newest acknowledged commit."""
 
     async def commit(self, puts: Mapping[bytes, bytes] | None = None, deletes: Sequence[bytes] = ()) -> int:
         """Atomically apply up to 127 puts and deletes to etcd if this process still leads, and return the new revision.
@@ -79,21 +90,20 @@ class FencedStore:
         if term != self._term:
             self._term = term
             self._slots = {}
-            self._newest = (0, 0)
+            self._newest = _NO_COMMIT
         self._count += 1
         commit_id = b"%d.%d" % (term, self._count)
         key = election.commit_key(slot)
         previous = self._slots.get(slot)
         slot_unchanged = Compare.absent(key) if previous is None else Compare.equals(key, previous)
-        revision, newest_slot = self._newest
         # The key that recorded the newest commit must have been modified at that revision or later, since the slot may
-        # have been reused. Before the first commit, `revision` is 0 and the condition always holds.
-        not_rolled_back = Compare(election.commit_key(newest_slot), "mod", ">", revision - 1)
-        mark = self._client.put_operation(key, commit_id, election.lease_id)
+        # have been reused. Before the first commit, the revision is 0 and the condition always holds.
+        not_rolled_back = Compare(election.commit_key(self._newest.slot), "mod", ">", self._newest.revision - 1)
+        record_commit_id = self._client.put_operation(key, commit_id, election.lease_id)
         try:
             result = await self._client.submit(
                 [guard, slot_unchanged, not_rolled_back],
-                [*operations, mark],
+                [*operations, record_commit_id],
                 otherwise_get=[guard.key, key],
                 repeatable=True,
                 deadline=self._deadline,
@@ -133,5 +143,5 @@ class FencedStore:
         """Remember a successful commit for the conditions of later ones, and return its revision."""
         if self._term == term:
             self._slots[slot] = commit_id
-            self._newest = max(self._newest, (revision, slot))
+            self._newest = max(self._newest, _Acknowledged(revision, slot))
         return revision

@@ -125,12 +125,7 @@ class Sealer:
         _, version, padded, fingerprint, salt = _HEADER.unpack_from(body)
         if version > VERSION:
             raise NewerVersion(f"the data has format {version}, which is newer than this release", todo="Upgrade Curve")
-        name = padded.rstrip(b"\0").decode(errors="replace")
-        if name and self.keyring:
-            # Merging two keyrings may have renamed the key, so look for its fingerprint. If no key has it, the recorded
-            # name is kept, and the checks below report that the key is missing or different.
-            names = [each for each, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
-            name = names[0] if names and name not in names else name
+        name = self._present_name(padded.rstrip(b"\0").decode(errors="replace"), fingerprint)
         master = self._find_key(name)
         if name and fingerprint != _fingerprint(master):
             raise WrongKey(
@@ -139,6 +134,16 @@ class Sealer:
             )
         cipher = Cipher(_derive(master, salt, b"curve envelope"), encrypts=bool(name))
         return cipher.unseal(_ZERO_NONCE, body[_HEADER.size :], body[: _HEADER.size] + purpose), name
+
+    def _present_name(self, recorded_name: str, fingerprint: bytes) -> str:
+        """Return the name that an envelope's key has now, because merging two keyrings may have renamed it.
+
+        If no key has the fingerprint, this is the recorded name, under which the key is reported as missing or wrong.
+        """
+        if not recorded_name or not self.keyring:
+            return recorded_name
+        names = [name for name, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
+        return names[0] if names and recorded_name not in names else recorded_name
 
     def _find_key(self, name: str) -> bytes:
         if not name and self.keyring and not self.allow_plain:

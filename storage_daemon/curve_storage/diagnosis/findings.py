@@ -62,10 +62,12 @@ def examine(states: Sequence[ClusterState]) -> list[Finding]:
 
 def _check_completeness(state: ClusterState) -> Iterator[Finding]:
     """Yield findings on the parts of the state, and on the daemons' metrics, that could not be read."""
-    # `unknown` maps each missing part to a reason, and `reported` has the reasons that need no finding here. If the
-    # part "status" is missing, the MDS is unreachable. That has its own finding, which covers all parts with the same
-    # reason. So has a failing backup target. NO_BACKUP_STORE means that none is configured, which is allowed.
-    reported = {state.unknown.get("status"), NO_BACKUP_STORE}
+    # `unknown` maps each missing part to a reason. These reasons need no finding here:
+    reported = {
+        state.unknown.get("status"),  # The MDS is unreachable, which has a finding of its own.
+        NO_BACKUP_STORE,  # No backup target is configured, which is allowed.
+    }
+    # A failing backup target has its own finding too.
     if (store_up := state.values("curve_snapshotclone_store_up")) and not any(store_up):
         reported.add(state.unknown.get("backups"))
     parts: dict[str, list[str]] = {}

@@ -88,7 +88,7 @@ def _may_replace(disk: Disk, source: Disk, members: list[Disk], replica_set: Rep
     if (disk.kind, disk.pool) != (source.kind, source.pool) or disk in members:
         return False
     zones = {member.zone for member in members}
-    # A zone may be used twice only if the replicas that are still to be placed outnumber the zones that are still
-    # missing. With three replicas and two members in different zones, that is so if two zones are required (0 < 1), but
-    # not if three are (1 < 1).
-    return disk.zone not in zones or replica_set.zones - len(zones) < len(replica_set.disks) - len(members)
+    missing_zones = replica_set.zones - len(zones)
+    missing_replicas = len(replica_set.disks) - len(members)
+    needs_new_zone = missing_zones >= missing_replicas
+    return not (needs_new_zone and disk.zone in zones)

@@ -71,22 +71,21 @@ def _grid(rows: Iterable[Sequence[str]]) -> Table:
 def render_findings(findings: Sequence[Finding]) -> RenderableType:
     """Render findings in the order of `causes.prioritize`, so that the first line names the most important cause."""
     problems = [each for each in findings if each.severity != INFO]
-    sections = {
-        "": [each for each in problems if each.scope == CLUSTER],
-        "Problems of single PVCs:": [e for e in problems if e.scope == CLAIM],
-        "For your information:": [each for each in findings if each.severity == INFO],
-    }
-    parts: list[RenderableType] = [] if problems else [Text("No problems were found.", style="green")]
-    for title, section in sections.items():
-        if section:
-            # The first section needs no title.
-            if parts:
-                parts += ["", Text(title, style="bold"), ""]
-            parts.append(_list_findings(section))
-    # The problems of single PVCs came first and have no title, so say after them that the cluster is not at fault.
-    if problems and not sections[""]:
-        parts[1:1] = ["", Text("No problem of the cluster itself was found.", style="green")]
-    return Group(*parts)
+    of_cluster = [each for each in problems if each.scope == CLUSTER]
+    of_claims = [each for each in problems if each.scope == CLAIM]
+    informational = [each for each in findings if each.severity == INFO]
+
+    def titled(title: str, section: list[Finding]) -> list[RenderableType]:
+        return ["", Text(title, style="bold"), "", _list_findings(section)] if section else []
+
+    parts: list[RenderableType]
+    if of_cluster:
+        parts = [_list_findings(of_cluster), *titled("Problems of single PVCs:", of_claims)]
+    elif of_claims:
+        parts = [_list_findings(of_claims), "", Text("No problem of the cluster itself was found.", style="green")]
+    else:
+        parts = [Text("No problems were found.", style="green")]
+    return Group(*parts, *titled("For your information:", informational))
 
 
 def _list_findings(findings: Sequence[Finding]) -> RenderableType:

@@ -1,16 +1,24 @@
 """Serve one FUSE connection on the event loop: read requests, run them and write the replies.
 
-Start reading at `_read_requests`. A read or write takes the *fast path* if the file system accepts it there, and then
-completes through a callback. Every other request runs as a coroutine, which may run *eagerly*: it starts at once, and
-gets a task only when it has to wait. A write's payload stays in the buffer into which it was read, which is *leased*
-until the write ends. Reading pauses while no buffer is free.
+The kernel puts each file system call of an application on /dev/fuse as a request with a unique ID. The application
+waits until a reply with that ID is written there. Start reading at `_read_requests`, which starts a request in one of
+two ways:
 
-The file descriptor can outlive this process. To hand the connection over, a process stops reading, finishes what it can
-and *withholds* the other requests: it deliberately leaves them unanswered. The next process *takes over* by asking the
-kernel to resend every request that was read but never answered.
+- A read or write takes the *fast path* if the file system accepts it there. It has no task, and ends in `on_fast_done`.
+- Any other request is a coroutine: `_read`, `_write` or `_call`. It may run *eagerly*, which means that it starts at
+  once, and gets a task only when it has to wait.
 
-Kernels before Linux 6.9 cannot resend. There, the session keeps a *copy* of each unanswered request, which the next
-process *inherits*. After a crash there are no copies, and the next process fails the lost requests (see `old_kernels`).
+A write's payload stays in the buffer into which it was read, which is *leased* until the write ends. Reading pauses
+while no buffer is free.
+
+The connection can outlive this process. A request that is left for the next process is *withheld*: it deliberately
+gets no reply. Suppose that this process has read the requests 10 and 12, and has answered only 10. What the next one
+does about 12 when it *takes over* depends on the kernel:
+
+- Since Linux 6.9, it asks the kernel to *resend* 12, which then arrives before any new request.
+- Before that, each session keeps a *copy* of its unanswered requests. The next process *inherits* the copy of 12 from
+  `give_up_unanswered`, and runs it before it reads from the kernel.
+- If such a session crashes, its copies are *lost*, and the next process fails 12 with EIO (see `old_kernels`).
 """
 
 from __future__ import annotations
@@ -102,8 +110,8 @@ class FuseSession:
         parameters: The parameters that a previous process negotiated, or None if INIT is still to come.
         on_negotiated: Called when INIT has been negotiated.
         on_end: Called once when the kernel ends the connection, after an unmount or an abort.
-        on_long_running: Called with the IDs of all requests that many later ones have overtaken, such as waits for a
-            lock, if the kernel cannot resend. The last list must survive a crash, for the successor's `start`.
+        on_long_running: Used only if the kernel cannot resend. It is called with the IDs of requests that are too old
+            for the next process to guess, such as waits for a lock. Store the last list for that process's `start`.
         slabs: The number of 2 MiB request buffers. While all are in use, requests stay queued in the kernel.
     """
 
@@ -137,18 +145,20 @@ class FuseSession:
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._reading = False
         self._ended = False
-        # Whether reading waits for a free buffer, and how often it has. The count identifies the present pause.
+        # Whether reading waits for a free buffer. Pauses are numbered, so that a timer can recognize its own.
         self._paused = False
-        self._pauses = 0
+        self._pause_number = 0
+        # How many of the next opportunities for busy polling are skipped. See `_should_poll_again`.
         self._polls_to_skip = 0
         # Whether several requests were in progress when the last batch had been read.
-        self._is_concurrent = False
+        self._was_last_batch_concurrent = False
 
         # The requests in progress, by ID, with the oldest first.
         self._inflight: dict[int, _RunningRequest] = {}
         # Those that are being cancelled because of an INTERRUPT, and must be answered with EINTR.
         self._interrupted: set[int] = set()
-        self._idle: asyncio.Future[None] | None = None
+        # While `drain` waits, this completes when the last of them has finished.
+        self._drained: asyncio.Future[None] | None = None
 
         # Handing over.
         self.withhold_errors = False
@@ -156,19 +166,20 @@ class FuseSession:
         self.withheld = 0
         """The number of requests that were withheld because of `withhold_errors`."""
 
-        # Taking over. The previous process's requests come first, so all have been read when a new one arrives.
+        # Taking over. A request is new if it is neither resent nor inherited. All others arrive before the first one.
         self._seen_new_request = False
-        # Those of them that were still running at that moment.
+        # The previous process's requests that are still running. This is filled when the first new request arrives.
         self._pending_resent: set[int] = set()
 
         # Old kernels.
-        self._copies_requests = parameters is not None and not parameters.supports_resend
+        self._keeps_copies = parameters is not None and not parameters.supports_resend
         self._copies = RequestCopies(on_long_running)
-        # The opcodes that need a copy. All other requests are answered or dropped as soon as they are read.
-        self._answered_later = {_READ, _WRITE, *self._handlers}
+        # All other requests are answered or dropped as soon as they are read.
+        self._opcodes_to_copy = {_READ, _WRITE, *self._handlers}
         self._inherited = InheritedRequests()
         # Whether the request that was read last is an inherited one.
-        self._is_inherited = False
+        self._is_current_inherited = False
+        # Whether the first new request triggers `fail_lost_requests`, and the IDs that it cannot guess.
         self._must_fail_lost = False
         self._earlier_long_running: list[int] = []
 
@@ -200,27 +211,27 @@ class FuseSession:
     async def drain(self, timeout: float) -> int:
         """Wait up to `timeout` seconds for the requests in flight, and return how many are still unanswered."""
         if self._inflight:
-            self._idle = self._loop.create_future()
-            await asyncio.wait([self._idle], timeout=timeout)
-            self._idle = None
+            self._drained = self._loop.create_future()
+            await asyncio.wait([self._drained], timeout=timeout)
+            self._drained = None
         return len(self._inflight)
 
     def abandon(self) -> None:
         """Cancel the requests in flight without answering them, so that the next process receives them again."""
         self.withhold_errors = True
         for running in list(self._inflight.values()):
-            task = running.runner
-            if task is not None:
-                task.cancel()
+            runner = running.runner
+            if runner is not None:
+                runner.cancel()
 
     def give_up_unanswered(self) -> list[bytes]:
         """Stop replying, and return the unanswered requests that the kernel cannot resend, for the next process.
 
         Call `stop_reading` first. The result is empty on Linux 6.9 and later, and on every call after the first.
         """
-        if not self._copies_requests:
+        if not self._keeps_copies:
             return []
-        self._copies_requests = False
+        self._keeps_copies = False
         self._replies.stop()
         return [*self._copies.withhold_all(), *self._inherited.queue]
 
@@ -257,7 +268,7 @@ class FuseSession:
 
     def _on_readable(self) -> None:
         self._read_requests()
-        self._is_concurrent = len(self._inflight) > 1
+        self._was_last_batch_concurrent = len(self._inflight) > 1
         # The fast path only queues reads and writes, so that those of one batch are sent together.
         self._ops.submit()
         if self._inherited.queue and not self._paused:
@@ -268,23 +279,22 @@ class FuseSession:
         header = self._header
         pool = self._pool
         read = os.readv
-        # `taken` counts the requests of this batch, and `tries` the empty reads since the last one.
-        taken = tries = 0
-        while taken < _MAX_BATCH:
+        batch_size = empty_reads = 0
+        while batch_size < _MAX_BATCH:
             space = pool.next_buffer()
             if space is None:
                 self._pause_reading()
                 return
-            self._is_inherited = is_inherited = bool(self._inherited.queue)
+            self._is_current_inherited = is_inherited = bool(self._inherited.queue)
             try:
                 if is_inherited:
                     self._inherited.read_into(header, space)
                 else:
                     read(self._fd, (header, space))
             except BlockingIOError:
-                if not self._should_poll_again(tries):
+                if not self._should_poll_again(empty_reads):
                     return
-                tries += 1
+                empty_reads += 1
                 continue
             except OSError as error:
                 # ENOENT means that the request was aborted while the kernel was copying it.
@@ -292,16 +302,17 @@ class FuseSession:
                     continue
                 self._end(error)
                 return
-            taken += 1
-            tries = 0
+            batch_size += 1
+            empty_reads = 0
             fields: tuple[int, int, int, int] = _in_header(header)
             length, opcode, fuse_request_id, ino = fields
             if is_inherited or fuse_request_id & abi.RESEND_BIT:
                 self.statistics.resent += 1
             elif not self._seen_new_request and opcode not in _OUT_OF_ORDER:
                 self._on_first_new_request(fuse_request_id)
-            if self._copies_requests and opcode in self._answered_later:
+            if self._keeps_copies and opcode in self._opcodes_to_copy:
                 self._copy_request(fuse_request_id, length, opcode, space)
+            # The fast path sends nothing until this batch ends, so a lone request ends it at once.
             if opcode == _READ:
                 if self._start_read(fuse_request_id, ino) and self._is_alone():
                     return
@@ -309,9 +320,9 @@ class FuseSession:
                 if self._start_write(fuse_request_id, ino) and self._is_alone():
                     return
             else:
-                # The body starts in the header buffer and, if it is long, continues in the data buffer.
-                inside = length - len(header)
-                body = bytes(header[_IN_HEADER_SIZE:length]) + (bytes(space[:inside]) if inside > 0 else b"")
+                # The body starts in `header` and, if it is long, overflows into `space`.
+                overflow = length - len(header)
+                body = bytes(header[_IN_HEADER_SIZE:length]) + (bytes(space[:overflow]) if overflow > 0 else b"")
                 self._dispatch(opcode, fuse_request_id, ino, memoryview(body))
             if not self._reading:
                 return
@@ -346,22 +357,23 @@ class FuseSession:
 
         If more are waiting after all, the event loop reports that in its next iteration.
         """
-        return len(self._inflight) == 1 and not self._is_concurrent
+        return len(self._inflight) == 1 and not self._was_last_batch_concurrent
 
-    def _should_poll_again(self, tries: int) -> bool:
+    def _should_poll_again(self, empty_reads: int) -> bool:
         """Return whether to retry an empty read immediately instead of waiting on the event loop.
 
-        A program that has just received a reply usually sends its next request within microseconds, and a wake-up takes
-        longer than serving a small request. After polling has failed, it is skipped for a while.
+        This is *busy polling*. A program that has just received a reply usually sends its next request within
+        microseconds, and a wake-up takes longer than serving a small request. `empty_reads` counts the retries since
+        the last request. If it reaches the limit, polling is skipped for a while.
         """
         if not self._run_eagerly or self._inflight:
             return False
         if self._polls_to_skip:
             self._polls_to_skip -= 1
             return False
-        if tries == _MAX_BUSY_POLLS:
+        if empty_reads == _MAX_BUSY_POLLS:
             self._polls_to_skip = _BUSY_POLL_COOLDOWN
-        return tries < _MAX_BUSY_POLLS
+        return empty_reads < _MAX_BUSY_POLLS
 
     def _start_request(
         self, fuse_request_id: int, opcode: int, started: float, work: Coroutine[Any, Any, None]
@@ -374,7 +386,7 @@ class FuseSession:
     def _request(self, fuse_request_id: int) -> Request:
         """Build the `Request` for the header that was read last."""
         uid, gid, pid = _caller(self._header, abi.IN_HEADER_START.size)
-        resent = self._is_inherited or fuse_request_id & abi.RESEND_BIT != 0
+        resent = self._is_current_inherited or fuse_request_id & abi.RESEND_BIT != 0
         return Request(fuse_request_id & ~abi.RESEND_BIT, resent, uid, gid, pid)
 
     def _io_request(self, fuse_request_id: int) -> Request:
@@ -417,7 +429,7 @@ class FuseSession:
             self._replies.send_error(fuse_request_id, errno.EPROTO)
             return
         self.parameters = parameters
-        self._copies_requests = not parameters.supports_resend
+        self._keeps_copies = not parameters.supports_resend
         self._replies.send(fuse_request_id, reply)
         if self._on_negotiated is not None:
             self._on_negotiated(parameters)
@@ -458,16 +470,16 @@ class FuseSession:
     def _pause_reading(self) -> None:
         self._paused = True
         self._loop.remove_reader(self._fd)
-        self._pauses += 1
+        self._pause_number += 1
         if self._pool.extra_slabs < self._ops.max_extra_slabs:
-            self._loop.call_later(_STARVED_SECONDS, self._grow_if_starved, self._pauses)
+            self._loop.call_later(_STARVED_SECONDS, self._grow_if_starved, self._pause_number)
 
     def _grow_if_starved(self, pause: int) -> None:
         """Add a request buffer if reading is still paused, and no write has finished since pause number `pause`.
 
         Blocked writes may hold all buffers for a long time, and would keep all other requests out meanwhile.
         """
-        if self._paused and pause == self._pauses:
+        if self._paused and pause == self._pause_number:
             self._pool.grow()
             self._resume_reading()
 
@@ -487,6 +499,7 @@ class FuseSession:
 
     def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
         """Send the kernel the result of a read or write that ran without an asyncio task (the fast path)."""
+        # A write has a lease, and a read has none.
         lease = fast_request.lease
         fuse_request_id = fast_request.fuse_request_id
         if lease is not None:
@@ -516,19 +529,19 @@ class FuseSession:
     async def _read(
         self, request: Request, fuse_request_id: int, ino: int, handle: int, offset: int, size: int, started: float
     ) -> None:
-        done = 0
+        transferred = 0
         try:
             data = await self._ops.read(request, ino, handle, offset, size)
-            done = len(data)
+            transferred = len(data)
             self._replies.send(fuse_request_id, data)
         except BaseException as error:
             self._handle_failure(fuse_request_id, error)
         finally:
             self._finish(fuse_request_id)
             seconds = self._now() - started
-            self.statistics.reads.record(seconds, done)
+            self.statistics.reads.record(seconds, transferred)
             if (subtree := self._ops.statistics_for(ino)) is not None:
-                subtree.reads.record(seconds, done)
+                subtree.reads.record(seconds, transferred)
 
     async def _write(
         self,
@@ -540,21 +553,22 @@ class FuseSession:
         lease: BufferLease,
         started: float,
     ) -> None:
-        done = 0
+        transferred = 0
         try:
-            done = await self._ops.write(request, ino, handle, offset, lease.data)
-            self._replies.send_write_reply(fuse_request_id, done)
+            transferred = await self._ops.write(request, ino, handle, offset, lease.data)
+            self._replies.send_write_reply(fuse_request_id, transferred)
         except BaseException as error:
             self._handle_failure(fuse_request_id, error)
         finally:
             self._release(lease)
             self._finish(fuse_request_id)
             seconds = self._now() - started
-            self.statistics.writes.record(seconds, done)
+            self.statistics.writes.record(seconds, transferred)
             if (subtree := self._ops.statistics_for(ino)) is not None:
-                subtree.writes.record(seconds, done)
+                subtree.writes.record(seconds, transferred)
 
     async def _call(self, operation: Any, fuse_request_id: int, opcode: int, ino: int, started: float) -> None:
+        """Await a request other than READ and WRITE, and send its result, which is an errno or the reply's body."""
         try:
             reply = await operation
             if isinstance(reply, int):
@@ -579,8 +593,8 @@ class FuseSession:
             self._copies.running.pop(fuse_request_id, None)
         if self._pending_resent:
             self._pending_resent.discard(fuse_request_id)
-        if self._idle is not None and not self._inflight and not self._idle.done():
-            self._idle.set_result(None)
+        if self._drained is not None and not self._inflight and not self._drained.done():
+            self._drained.set_result(None)
 
     def _handle_failure(self, fuse_request_id: int, error: BaseException) -> None:
         """Answer a failed or interrupted request with an error, unless it must be left to the next process."""
@@ -627,8 +641,8 @@ class FuseSession:
     def is_takeover_complete(self) -> bool:
         """Whether all requests that a previous process left unanswered have been answered.
 
-        The kernel resends those first, so the set is complete once a new request arrives. Until then a mount may repeat
-        commands of that process, and the metaservers must keep their replies.
+        They all arrive before the first new request, so this is false until one has arrived. While it is false, a mount
+        may repeat commands of that process, and the metaservers must keep their replies.
         """
         return self._seen_new_request and not self._pending_resent
 
@@ -646,6 +660,7 @@ class FuseSession:
 
     def _copy_request(self, fuse_request_id: int, length: int, opcode: int, space: memoryview) -> None:
         self._copies.add(fuse_request_id, self._header, space, length, is_write=opcode == _WRITE)
-        # A report replaces that of the previous process, which is needed until the first new request arrives.
+        # `on_long_running` overwrites the list of the previous process. That list is needed until its lost requests
+        # have been failed, which happens at the first new request.
         if self._seen_new_request:
             self._copies.report_long_running(fuse_request_id)

@@ -21,8 +21,9 @@ Subpackages:
 - `restore`: restoring the metadata from a backup.
 - `api`: the gRPC services.
 
-`pool_space` accounts for the space of each pool. `master_keys` has the keyring, and `key_rotation` moves the data keys
-of volumes and file systems to its active key.
+`pool_space` accounts for the space of each pool. `master_keys` has the keyring, `keyring_check` detects an outdated
+one, and `key_rotation` moves the data keys of volumes and file systems to its active key. `feature_level` raises the
+feature level after the `feature_level_delay`.
 
 Invariants:
 

@@ -31,7 +31,7 @@ from curve_storage.mds.health_checks.reason import (
     local_pool_id,
 )
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
-from curve_storage.mds.state.records import BLOCK
+from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.space_reserve import SpaceReserve
 from curve_storage.model.pool_names import is_local_pool
@@ -105,35 +105,11 @@ class ClusterHealth:
         reason, because the other checks would then judge incomplete information.
         """
         context = self._context
-        if restore_status := self._get_restore_status():
-            return [
-                HealthReason("metadata_restoring", f"the metadata is being restored: {restore_status}", critical=True)
-            ]
-        if lost := self._get_lost_clusters():
-            what = (
-                f"etcd is empty, but disks of cluster {join_truncated(lost)} are trying to register. Do not erase "
-                "them; restore a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop the "
-                "daemons of those disks"
-            )
-            return [HealthReason("metadata_lost", what, critical=True)]
-        # The MDS refuses requests once it knows that its records are outdated, as after a rollback of etcd.
-        if context.state.refusal is not None:
-            return [HealthReason("metadata_outdated", str(context.state.refusal), critical=True)]
         now = context.clock.monotonic()
         in_use = [r for r in context.tables.chunkservers.values() if r.admin != RETIRED]
-        if context.monitor.in_grace([r.id for r in in_use], now):
-            missing = sum(
-                1
-                for r in in_use
-                if not context.monitor.has_reported(r.id) or not context.monitor.servers[r.id].has_full_report
-            )
-            return [
-                HealthReason(
-                    "collecting_reports",
-                    f"this MDS became leader {now - context.monitor.started:.0f} s ago and is waiting for reports from "
-                    f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
-                )
-            ]
+        if only_reason := self._check_metadata() or _check_reports(context, in_use, now):
+            return [only_reason]
+
         survey = survey or self._surveyor.take_at_once()
         obstacles = find_rebuild_obstacles(context, survey, now)
         reserve = self._get_space_reserve()
@@ -155,6 +131,37 @@ class ClusterHealth:
         ]
         reasons += _check_restore(context)
         return sorted(reasons, key=lambda reason: not reason.critical)
+
+    def _check_metadata(self) -> HealthReason | None:
+        """Report metadata that cannot be served, because it is being restored, lost or outdated."""
+        if restore_status := self._get_restore_status():
+            return HealthReason(
+                "metadata_restoring", f"the metadata is being restored: {restore_status}", critical=True
+            )
+        if lost := self._get_lost_clusters():
+            what = (
+                f"etcd is empty, but disks of cluster {join_truncated(lost)} are trying to register. Do not erase "
+                "them; restore a backup: curve metadata restore FILE. If this is meant to be a new cluster, stop the "
+                "daemons of those disks"
+            )
+            return HealthReason("metadata_lost", what, critical=True)
+        # The MDS refuses requests once it knows that its records are outdated, as after a rollback of etcd.
+        if (refusal := self._context.state.refusal) is not None:
+            return HealthReason("metadata_outdated", str(refusal), critical=True)
+        return None
+
+
+def _check_reports(context: MdsContext, in_use: list[ChunkServerRecord], now: float) -> HealthReason | None:
+    """Report that this MDS has just become leader, and still waits for chunkservers to list their replicas."""
+    monitor = context.monitor
+    if not monitor.in_grace([r.id for r in in_use], now):
+        return None
+    missing = sum(not monitor.has_reported(r.id) or not monitor.servers[r.id].has_full_report for r in in_use)
+    return HealthReason(
+        "collecting_reports",
+        f"this MDS became leader {now - monitor.started:.0f} s ago and is waiting for reports from "
+        f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
+    )
 
 
 def _check_restore(context: MdsContext) -> Iterable[HealthReason]:

@@ -1,29 +1,21 @@
 """The master keys of an MDS, and the records that need them.
 
-Each encrypted volume and file system has a random data key, which is stored only in wrapped form. The MDS unwraps it
-for the clients that may use it. A missing master key affects nothing else, so the MDS also starts without its keyring.
+Each encrypted volume and file system has a random *data key*. It is stored only *wrapped*, which means encrypted with a
+*master key* from the keyring file, and the MDS unwraps it for the clients that may use it. A missing master key affects
+nothing else, so the MDS also starts without its keyring.
 
-To *wrap* a data key is to encrypt it with a master key, and the keyring names the *active* key for that. A key is
-identified by its *fingerprint*, because its name can change. When another key becomes active, a *rotation* wraps each
-data key again, and then replaces its copies in the copysets. Until that is done, `WrappedKey.previous` names the old
-master key, which a restore of the metadata from those copies would need.
+A master key is identified by its *fingerprint*, because its name can change. The keyring names one as *active*, and may
+list others as *lost*, which says that no copy of them is left. When key B replaces key A as the active one:
 
-Nothing is wrapped while the keyring is *outdated*, because its active key would be discarded when the right keyring is
-put back, or may have leaked. A keyring is outdated in two cases:
-
-- It lacks a key that is needed, or the one that was active last. If no copy of that key is left, the administrator
-  lists it in `Keyring.lost`. An MDS that has read the key earlier then moves its data keys to the active key.
-- Its active key has since been replaced by another.
-
-To detect this, etcd records the order of *activations*: each key that becomes active gets a counter with a value above
-all others. After a restore of the metadata, the highest counter has an empty fingerprint, which means that the last
-active key is unknown.
+1. `record_activation` stores that in etcd, unless the keyring is outdated (see `keyring_check`).
+2. `needs_rewrap` is now true for each data key that is wrapped with A, and `rewrap` wraps it with B.
+3. The copysets still have copies that are wrapped with A, so `WrappedKey.previous` names A until `key_rotation` has
+   replaced those. Such a data key is in an *unfinished rotation*.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,15 +27,15 @@ from curve_storage.crypto import keyring
 from curve_storage.crypto.encryption import KeyWrapper, WrappedKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import ConfigError, Corruption, FailedPrecondition
-from curve_storage.mds.state import key_records
+from curve_storage.mds import keyring_check
+from curve_storage.mds.state import key_activations, key_records
 from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.telemetry import logs
 
 RELOAD_SECONDS = 2.0
-_ACTIVATION = "master-key-"
-"""With a key's fingerprint, the name of a counter. The key that became active last has the highest of these."""
+
 log = logs.get("mds")
 
 
@@ -63,7 +55,7 @@ class MasterKeys:
         self.error: ConfigError | None = None
         self._keyring: Keyring | None = None
         self._ever_read: dict[str, KeyWrapper] = {}
-        """A wrapper for each master key that this process has read, by fingerprint. Only `rewrap` uses them."""
+        """A wrapper for each master key that this process has read, by fingerprint. They only serve to rewrap."""
 
     def update(self, loaded: Keyring) -> None:
         """Replace the master keys in use with those of a newly loaded keyring, and clear any earlier load error."""
@@ -118,30 +110,7 @@ class MasterKeys:
         if self._keyring is None:
             return None
         needed = [key for _, key in encrypted_volumes(tables)] + [key for _, key in encrypted_filesystems(tables)]
-        # The fingerprint of each key that the keyring must have, with the words that name it in the message. The last
-        # active key is required even if it wraps nothing yet, because a keyring without it must be an older one.
-        required = dict.fromkeys(_last_active(tables), "that was active last")
-        required |= {key.fingerprint.hex(): repr(key.master) for key in needed}
-        absent = required.keys() - {*map(self.wrapper.fingerprint, self.wrapper.names), *self._keyring.lost}
-        if not absent:
-            return self._check_active_key(tables, self._keyring)
-        return FailedPrecondition(
-            f"the keyring lacks the key {min(required[each] for each in absent)}, so it is outdated or wrong",
-            todo="Add that key again, and do not restart the MDS until then. Only if no copy of the key is left, add "
-            f'"lost": {json.dumps(sorted({*absent, *self._keyring.lost}))} to the keyring',
-        )
-
-    def _check_active_key(self, tables: Tables, loaded: Keyring) -> FailedPrecondition | None:
-        """Return an error if another key, which is not declared lost, became active after the keyring's active one."""
-        activations = _activations(tables)
-        own = activations.get(self.wrapper.fingerprint(loaded.active))
-        # A key without an activation is new. A later activation does not count if it stands for a restore ("").
-        if own is None or all(value <= own or key in ("", *loaded.lost) for key, value in activations.items()):
-            return None
-        return FailedPrecondition(
-            f"the keyring is outdated: its active key {loaded.active!r} was replaced by a rotation",
-            todo="Make the newest key active again, or add a new one with `curve key generate NEW --from OLD`",
-        )
+        return keyring_check.find_problem(self._keyring, self.wrapper, tables, needed)
 
     def is_lost(self, wrapped: WrappedKey) -> bool:
         """Return whether the keyring lacks the master key of a data key, and declares it lost."""
@@ -150,10 +119,11 @@ class MasterKeys:
 
     async def record_activation(self, state: ClusterState) -> None:
         """Record in etcd that the keyring's active key is the last active one, unless it is outdated or unreadable."""
-        tables = state.tables
-        if self.error is not None or not self.wrapper.active or self._is_recorded(tables) or self.check_keyring(tables):
+        has_keyring = self.error is None and bool(self.wrapper.active)
+        if not has_keyring or self._is_active_key_recorded(state.tables):
             return
-        await _raise_activation(state, self.wrapper.fingerprint(self.wrapper.active))
+        if self.check_keyring(state.tables) is None:
+            await key_activations.record(state, self.wrapper.fingerprint(self.wrapper.active))
 
     def accepted_key(self, tables: Tables) -> str | None:
         """Return the fingerprint of the master key that etcd records as active, or "" if that is unknown.
@@ -163,29 +133,30 @@ class MasterKeys:
         """
         if self._keyring is None and self.error is None:
             return None
-        recorded = _last_active(tables)
+        recorded = key_activations.last_active(tables)
         return recorded.pop() if len(recorded) == 1 else ""
 
-    def _is_recorded(self, tables: Tables) -> bool:
-        return _last_active(tables) == {self.wrapper.fingerprint(self.wrapper.active)}
+    def _is_active_key_recorded(self, tables: Tables) -> bool:
+        return key_activations.last_active(tables) == {self.wrapper.fingerprint(self.wrapper.active)}
 
     def needs_rewrap(self, tables: Tables, wrapped: WrappedKey) -> bool:
-        """Return whether a data key should now be re-encrypted because another master key has become active.
+        """Return whether a data key should now be wrapped with the active master key instead of its present one."""
+        # The active key of an outdated keyring is never recorded, so nothing is wrapped with it.
+        return self._can_leave_master_key(wrapped) and self.error is None and self._is_active_key_recorded(tables)
 
-        The new master key must already be recorded in etcd as the active one. The key of an outdated keyring is never
-        recorded, because it may be discarded.
-        """
+    def _can_leave_master_key(self, wrapped: WrappedKey) -> bool:
+        """Return whether a data key has an old master key, and may be unwrapped with it in order to get a new one."""
         if self.is_lost(wrapped):
-            # The key has left the keyring, but this process may have read it earlier. It then exists only in this
-            # process's memory, and a restart would lose the data, so this cannot wait for an unfinished rotation.
-            is_due = wrapped.fingerprint.hex() in self._ever_read
-        else:
-            # An unfinished rotation must end first, because `previous` can name only one old key that copies need.
-            # `find_master` returns the master key's name, or "" if it was removed without being declared lost. Such a
-            # key is not used even if this process remembers it: it may have leaked, and its holder could plant a data
-            # key of their choice.
-            is_due = not wrapped.previous and self.wrapper.find_master(wrapped) not in ("", self.wrapper.active)
-        return is_due and self.error is None and self._is_recorded(tables)
+            # If this process has read the key earlier, it has the only copy, and a restart would lose the data. That
+            # is too urgent to wait for an unfinished rotation.
+            return wrapped.fingerprint.hex() in self._ever_read
+        if wrapped.previous:
+            # The unfinished rotation must end first, because `previous` can name only one old key.
+            return False
+        # A key that was removed from the keyring without being declared lost has no name. It is not used even if this
+        # process remembers it: it may have leaked, and its holder could plant a data key of their choice.
+        name = self.wrapper.find_master(wrapped)
+        return bool(name) and name != self.wrapper.active
 
     def rewrap(self, wrapped: WrappedKey, where: str) -> WrappedKey | None:
         """Re-encrypt a data key with the active master key, or return None if the data key is damaged.
@@ -210,36 +181,6 @@ class MasterKeys:
             return current
         previous = {name for name in self.wrapper.names if self.wrapper.fingerprint(name) == wrapped.previous}
         return current | (previous or {wrapped.previous})
-
-
-def _activations(tables: Tables) -> dict[str, int]:
-    """Return the order in which keys became active, by fingerprint. An empty one stands for a restore."""
-    counters = tables.counters.items()
-    return {name.removeprefix(_ACTIVATION): value for name, value in counters if name.startswith(_ACTIVATION)}
-
-
-def _latest_activation(tables: Tables) -> int:
-    return max(_activations(tables).values(), default=0)
-
-
-def _last_active(tables: Tables) -> set[str]:
-    """Return the fingerprints of the most recently activated master keys.
-
-    There is normally one. There is none in a new or restored cluster, and several if they were activated concurrently.
-    """
-    latest = _latest_activation(tables)
-    return {key for key, value in _activations(tables).items() if key and value == latest}
-
-
-async def forget_active_key(state: ClusterState) -> None:
-    """Record that it is unknown which key was active last, because restored metadata may predate a rotation."""
-    if _latest_activation(state.tables):
-        await _raise_activation(state, fingerprint="")
-
-
-async def _raise_activation(state: ClusterState, fingerprint: str) -> None:
-    """Raise the counter of a fingerprint above all others."""
-    await state.skip(_ACTIVATION + fingerprint, _latest_activation(state.tables) + 1)
 
 
 def encrypted_volumes(tables: Tables) -> Iterator[tuple[EntryRecord, WrappedKey]]:

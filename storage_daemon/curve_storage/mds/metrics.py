@@ -269,11 +269,7 @@ def _sample_volumes(term: LeaderTerm, healthy_replicas: dict[CopysetKey, int]) -
     yield _VOLUMES.sample(len(volumes))
     yield _UNRECORDED.sample(len(tables.changed_facts))
     yield _SHARED.sample(sum(1 for entry in volumes if entry.shared))
-    needed = Counter(name for _, key in encrypted_volumes(tables) for name in context.master_keys.needed_by(key))
-    shared = Counter(name for _, key in encrypted_filesystems(tables) for name in context.master_keys.needed_by(key))
-    for name in sorted({*needed, *shared, *context.master_keys.wrapper.names}):
-        yield _KEY_VOLUMES.sample(needed[name], name)
-        yield _KEY_FILESYSTEMS.sample(shared[name], name)
+    yield from _sample_keys(context)
     for listed in volumes:
         if (entry := tables.entries.get(listed.id)) is None:
             continue
@@ -296,6 +292,16 @@ def _sample_volumes(term: LeaderTerm, healthy_replicas: dict[CopysetKey, int]) -
             yield _VOLUME_IOPS.sample(entry.iops, *labels)
         if entry.bytes_per_second:
             yield _VOLUME_BANDWIDTH.sample(entry.bytes_per_second, *labels)
+
+
+def _sample_keys(context: MdsContext) -> Iterator[Sample]:
+    """Yield how many volumes and file systems need each master key."""
+    keys = context.master_keys
+    volumes = Counter(name for _, key in encrypted_volumes(context.tables) for name in keys.needed_by(key))
+    filesystems = Counter(name for _, key in encrypted_filesystems(context.tables) for name in keys.needed_by(key))
+    for name in sorted({*volumes, *filesystems, *keys.wrapper.names}):
+        yield _KEY_VOLUMES.sample(volumes[name], name)
+        yield _KEY_FILESYSTEMS.sample(filesystems[name], name)
 
 
 def _sample_snapshots(term: LeaderTerm) -> Iterator[Sample]:

@@ -184,16 +184,22 @@ class SchedulerLoop:
     def _cancel_unreachable(self, now: float) -> list[FinishedOperation]:
         """Cancel and return the operations whose copyset was deleted or whose target has stopped sending heartbeats."""
         context = self._context
-        gone = []
-        for key, step in context.operations.steps().items():
-            online = context.monitor.online(step.target, now)
-            # A member can be removed while it is down. A leader transfer is canceled as soon as its target misses
-            # heartbeats (UNSTABLE), but a new member may pause until it counts as OFFLINE.
-            leaves = step.kind is StepKind.REMOVE_PEER
-            threshold = OnlineState.UNSTABLE if step.kind is StepKind.TRANSFER_LEADER else OnlineState.OFFLINE
-            if key not in context.tables.copysets or (not leaves and online.value >= threshold.value):
-                gone.append(key)
+        gone = [
+            key
+            for key, step in context.operations.steps().items()
+            if key not in context.tables.copysets or self._has_lost_target(step, now)
+        ]
         return context.operations.cancel(gone, "the target chunkserver is not responding", now)
+
+    def _has_lost_target(self, step: Step, now: float) -> bool:
+        online = self._context.monitor.online(step.target, now)
+        if step.kind is StepKind.REMOVE_PEER:
+            # A member can be removed while it is down.
+            return False
+        if step.kind is StepKind.TRANSFER_LEADER:
+            return online is not OnlineState.ONLINE
+        # A new member may miss heartbeats until it counts as offline.
+        return online is OnlineState.OFFLINE
 
     def _log_finished(self, finished: FinishedOperation) -> None:
         step = finished.operation.step

@@ -69,6 +69,10 @@ class DirectData:
 class _ReadPlan:
     """The requests with which a range of an object and its margins are read. See `DirectReader.read`.
 
+    Take the range from 8 to 12 KiB, with margins of 8 KiB before it and 52 KiB after it. If one part of the object has
+    all of 0 to 64 KiB, a single request returns 8 to 12 KiB and two checksums. If two parts meet at 32 KiB, two
+    requests return the data of 0 to 32 and of 32 to 64 KiB.
+
     Attributes:
         addresses, metas: The chunkserver and the encoded request for each part of the object that is needed.
         start, end: The range of the object that the replies contain together.

@@ -149,22 +149,24 @@ class DirectoryStore:
         with os.scandir(self._root) as entries:
             selected = [entry for entry in entries if not directory or entry.name == directory]
             # With its slash, a subdirectory sorts exactly where the names of its objects do.
-            tops = sorted(f"{entry.name}/" if entry.is_dir() else entry.name for entry in selected)
-        for top in tops:
-            if not top.endswith("/"):
-                if top > after:
-                    yield top
-                continue
-            # List the subdirectory page by page, unless all of its names sort before `after`.
-            while top > after or after.startswith(top):
-                with os.scandir(self._root / top) as entries:
-                    names = heapq.nsmallest(
-                        LISTING_PAGE_SIZE, (name for one in entries if (name := top + one.name) > after)
-                    )
-                yield from names
-                if len(names) < LISTING_PAGE_SIZE:
-                    break
-                after = names[-1]
+            top_level = sorted(f"{entry.name}/" if entry.is_dir() else entry.name for entry in selected)
+        for name in top_level:
+            if name.endswith("/"):
+                if name > after or after.startswith(name):
+                    yield from self._names_in(name, after)
+            elif name > after:
+                yield name
+
+    def _names_in(self, subdirectory: str, after: str) -> Iterator[str]:
+        """Yield the names after `after` in a subdirectory, which ends with a slash. Only one page is kept in memory."""
+        while True:
+            with os.scandir(self._root / subdirectory) as entries:
+                names = (subdirectory + entry.name for entry in entries)
+                page = heapq.nsmallest(LISTING_PAGE_SIZE, (name for name in names if name > after))
+            yield from page
+            if len(page) < LISTING_PAGE_SIZE:
+                return
+            after = page[-1]
 
     async def space(self) -> StoreSpace:
         return await self._run(lambda: disk_space(self._root))

@@ -20,7 +20,9 @@ GET: Final = 81
 DELETE: Final = 82
 """Delete objects. The payload is the list of their names."""
 PREPARE: Final = 83
+"""Create the directory or namespace for a file system's objects."""
 CLEAR: Final = 84
+"""Delete all objects of a file system."""
 LIST: Final = 85
 """List objects. The reply's payload is the names after `ObjectRequest.name`, with their sizes."""
 PROBE: Final = 86

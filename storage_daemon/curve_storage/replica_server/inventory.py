@@ -56,6 +56,7 @@ class InventoryService(Generic[MachineT]):
     async def _inventory(self, query: InventoryRequest) -> Inventory:
         host = self._daemon.host
         assert host is not None
+        # Fail early without a replica. It is looked up again after the wait, during which it may be removed.
         self._machine(query.group)
         leader = host.status(query.group).leader
         if leader != host.member_id:

@@ -14,7 +14,7 @@ class DiskUsage:
     """The state of the disk for one heartbeat.
 
     `message` explains an abnormal `state`. `capacity` and `used` are in bytes. Rates are per second since the previous
-    heartbeat.
+    heartbeat. `format_percent` is the progress of a chunkserver's preallocation of chunk files.
     """
 
     state: mds_pb2.DiskState.ValueType

@@ -219,25 +219,92 @@ class _FailoverChannel:
 _background = TaskSet()
 
 
-class _Failures:
-    """The errors of one call's attempts, from which the error of the whole call is chosen.
+class _LeaderSearch:
+    """Decides which MDS instance one call tries next, when it gives up, and with which error.
+
+    It gives up after `limit` seconds. Without `wait_for_ready`, it also does so when the leader has refused the request
+    or every instance has failed once.
 
     Attributes:
-        by_address: The latest error of each instance.
-        refusal: The latest refusal by the leader itself.
+        address: The instance that is being tried.
     """
 
-    def __init__(self, limit: float) -> None:
+    def __init__(self, instances: _FailoverChannel, limit: float, *, wait_for_ready: bool) -> None:
+        self._instances = instances
         self._limit = limit
-        self.by_address: dict[str, CurveError] = {}
-        self.refusal: CurveError | None = None
+        self._wait_for_ready = wait_for_ready
+        self._deadline = asyncio.get_running_loop().time() + limit
+        self._backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        self._tried_since_pause: set[str] = set()
+        self._errors: dict[str, CurveError] = {}
+        """The latest error of each instance."""
+        self._refusal: CurveError | None = None
+        """The latest refusal by the leader itself."""
+        self.address = instances.current
+
+    def time_left(self) -> float:
+        return self._deadline - asyncio.get_running_loop().time()
+
+    def begin_attempt(self) -> float:
+        """Return the timeout for an attempt at `address`. Raises the `summary` if there is no time for another one."""
+        time_left = self.time_left()
+        if time_left < _MIN_ATTEMPT_SECONDS and self._errors:
+            raise self.summary()
+        self._tried_since_pause.add(self.address)
+        return max(time_left, _MIN_ATTEMPT_SECONDS)
+
+    def record_not_leader(self, error: NotLeader) -> None:
+        self._errors[self.address] = error
+
+    def record_unavailable(self, error: Unavailable) -> None:
+        self._errors[self.address] = error
+        if not _is_connection_error(error, self.address):
+            self._refusal = error
+
+    def record_relay_failure(self, error: CurveError) -> None:
+        if _is_relayed_refusal(error):
+            self._refusal = error
+
+    def record_timeout(self, error: DeadlineExceeded) -> None:
+        """Record that an attempt has timed out, which ends the call. Raises the `summary` if that explains more."""
+        # This instance may be paused, so start the next call at another one.
+        self._instances.current = self._instances.next_address(self.address)
+        # The attempt had only the time that earlier ones left, so their errors are the real cause.
+        if self._errors and self.time_left() <= _MIN_ATTEMPT_SECONDS:
+            self._errors[self.address] = error
+            raise self.summary() from error
+
+    def should_relay(self, leader: str) -> bool:
+        """Return whether this client cannot reach the `leader`, so that the instance which named it should relay."""
+        return leader in self._instances.unreached and leader != self.address
+
+    async def advance(self, *, hint: str = "") -> None:
+        """Move on to the instance that was named as the leader, or else to the next one. Raises if the call gives up.
+
+        Once every instance has failed, there is a pause before each step that does not follow a hint.
+        """
+        if self._refusal is not None and not self._wait_for_ready:
+            raise self._refusal
+        instances = self._instances
+        # Two instances can name each other during an election, and the call must not circle without a pause.
+        if hint and hint not in self._tried_since_pause:
+            instances.current = self.address = hint
+            return
+        instances.current = self.address = instances.next_address(self.address)
+        has_every_instance_failed = all(each in self._errors for each in instances.addresses)
+        if has_every_instance_failed:
+            self._tried_since_pause.clear()
+            time_left = self.time_left()
+            if time_left <= _MIN_ATTEMPT_SECONDS or not self._wait_for_ready:
+                raise self.summary()
+            await asyncio.sleep(min(time_left, self._backoff.next()))
 
     def summary(self) -> CurveError:
         """Return the most informative error: a refusal, or else that no instance leads, or else that none answered."""
-        if self.refusal is not None:
-            return self.refusal
-        reasons = "; ".join(f"{address}: {error.what}" for address, error in self.by_address.items())
-        if any(isinstance(error, NotLeader) for error in self.by_address.values()):
+        if self._refusal is not None:
+            return self._refusal
+        reasons = "; ".join(f"{address}: {error.what}" for address, error in self._errors.items())
+        if any(isinstance(error, NotLeader) for error in self._errors.values()):
             return NotLeader(
                 f"no MDS is the leader ({reasons})",
                 todo="Wait for the election to finish. If it does not, check etcd and the MDS logs",
@@ -288,68 +355,32 @@ class _Method:
             raise
 
     async def _call_leader(self, request: Any, limit: float, wait_for_ready: bool) -> Any:
-        """Send a request to the MDS instances in turn, following their hints, until the leader answers.
-
-        It gives up after `limit` seconds. Without `wait_for_ready`, it also does so when the leader has refused the
-        request or every instance has failed once.
-        """
-        instances = self._instances
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + limit
+        """Send a request to the MDS instances in turn, until the leader answers or the `_LeaderSearch` gives up."""
+        search = _LeaderSearch(self._instances, limit, wait_for_ready=wait_for_ready)
         request_id = _request_id()
-        failures = _Failures(limit)
-        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
-        # The addresses of this round. A hint to one of them is not followed, because two instances can name each other
-        # during an election, and the call would then circle without a pause.
-        tried: set[str] = set()
-        address = instances.current
         while True:
-            remaining = deadline - loop.time()
-            if remaining < _MIN_ATTEMPT_SECONDS and failures.by_address:
-                raise failures.summary()
-            tried.add(address)
+            hint = ""
+            timeout = search.begin_attempt()
             try:
-                reply = await self._attempt(address, request, max(remaining, _MIN_ATTEMPT_SECONDS), request_id)
+                reply = await self._attempt(search.address, request, timeout, request_id)
             except NotLeader as error:
-                failures.by_address[address] = error
+                search.record_not_leader(error)
                 hint = error.leader
-                # If this client cannot reach the leader, let the instance that has answered pass the request on.
-                if hint in instances.unreached and hint != address:
+                if search.should_relay(hint):
                     try:
-                        return await self._relayed(address, hint, request, deadline - loop.time(), request_id)
+                        return await self._relayed(search.address, hint, request, search.time_left(), request_id)
                     except (NotLeader, Unavailable, DeadlineExceeded) as failed:
-                        if _is_relayed_refusal(failed):
-                            failures.refusal = failed
-                # Follow the hint even if relaying has failed, because the link to the leader may work again.
-                may_continue = wait_for_ready or failures.refusal is None
-                if hint and hint not in tried and may_continue:
-                    instances.current = address = hint
-                    continue
+                        # The hint is followed nevertheless, because the link to the leader may work again.
+                        search.record_relay_failure(failed)
             except Unavailable as error:
-                failures.by_address[address] = error
-                if not _is_connection_error(error, address):
-                    failures.refusal = error
+                search.record_unavailable(error)
             except DeadlineExceeded as error:
-                # This instance may be paused, so start the next call at another one.
-                instances.current = instances.next_address(address)
-                # The attempt had only the time that earlier ones left, so their errors explain the failure better.
-                if failures.by_address and loop.time() >= deadline - _MIN_ATTEMPT_SECONDS:
-                    failures.by_address[address] = error
-                    raise failures.summary() from error
+                search.record_timeout(error)
                 raise
             else:
-                instances.current = address
+                self._instances.current = search.address
                 return reply
-            if failures.refusal is not None and not wait_for_ready:
-                raise failures.refusal
-            instances.current = address = instances.next_address(address)
-            has_every_instance_failed = all(each in failures.by_address for each in instances.addresses)
-            if has_every_instance_failed:
-                tried.clear()
-                time_left = deadline - loop.time()
-                if time_left <= _MIN_ATTEMPT_SECONDS or not wait_for_ready:
-                    raise failures.summary()
-                await asyncio.sleep(min(time_left, backoff.next()))
+            await search.advance(hint=hint)
 
     async def _relayed(self, address: str, leader: str, request: Any, timeout: float, request_id: str) -> Any:
         """Send the request to the leader through the MDS at `address`."""

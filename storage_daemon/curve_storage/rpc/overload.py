@@ -2,6 +2,8 @@
 
 The lag of the event loop does not show this, because gRPC keeps the backlog outside the loop. A client states the
 timeout that it has set, and the wait is the part of it that has passed. No clocks need to agree for that.
+
+The MDS extends the timeouts of sessions and heartbeats during an overload, because their calls may be in that backlog.
 """
 
 from __future__ import annotations

@@ -37,7 +37,8 @@ def labels_for(namespace: str, name: str, persistent_volume: str) -> dict[str, s
 
     Without a `name`, the PVC's label is empty, which removes it in an update.
     """
-    return {CLAIM_LABEL: name and f"{namespace}/{name}", PERSISTENT_VOLUME_LABEL: persistent_volume}
+    claim = f"{namespace}/{name}" if name else ""
+    return {CLAIM_LABEL: claim, PERSISTENT_VOLUME_LABEL: persistent_volume}
 
 
 def claim_of(labels: Mapping[str, str]) -> tuple[str, str, str]:

@@ -71,17 +71,19 @@ class ActiveHostLock:
         """
         if request_handover or self._leaving.is_set_by_other():
             self._handover_requested.try_set()
-        # Yield to another host that has asked first. A host that allows handovers takes `willing.lock` before
-        # `host.lock`, and releases it afterwards. If another host has it, the active host therefore allows handovers.
-        # If this host gets it and then finds `host.lock` taken, the active host does not.
-        if self._handover_requested.is_set_by_other() or (
-            self._allows_handover and not self._handover_allowed.try_set()
-        ):
+        if self._handover_requested.is_set_by_other():
+            # Another host has asked first.
+            self.holder_refuses_handover = False
+            return False
+        # A host that allows handovers takes `willing.lock` before `host.lock`, and releases it afterwards.
+        if self._allows_handover and not self._handover_allowed.try_set():
+            # The active host has that flag, so it steps down on request.
             self.holder_refuses_handover = False
             return False
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
+            # A host is active, and was not found to have `willing.lock`.
             self._handover_allowed.clear()
             self.holder_refuses_handover = True
             return False

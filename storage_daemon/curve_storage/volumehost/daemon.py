@@ -57,9 +57,9 @@ class VolumeHostDaemon:
         self._host: VolumeHost | None = None
         # Whether `_host` has resumed its volumes and serves requests.
         self._started = False
-        # The first flag is set when this process first becomes active, and the second when that period ends. Neither is
-        # ever cleared.
+        # Whether this process has ever become active.
         self._was_active = False
+        # Whether it has ever ceased to be active, even if it is active again now.
         self._has_stepped_down = False
         self._earlier_children: list[DataProcess] = []
         """The data processes that this process started while it was active earlier."""

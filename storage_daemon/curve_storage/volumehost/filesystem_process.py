@@ -113,10 +113,10 @@ class FilesystemProcess(Worker):
                 "mount has lost access to its file system; all I/O fails until it is unmounted", reason=str(self._lost)
             )
 
-    def _on_negotiated(self, facts: SessionParameters) -> None:
+    def _on_negotiated(self, parameters: SessionParameters) -> None:
         if self._requests is not None:
-            self._requests.on_negotiated(facts.flags)
-        super()._on_negotiated(facts)
+            self._requests.on_negotiated(parameters.flags)
+        super()._on_negotiated(parameters)
 
     def _on_fenced(self, error: CurveError) -> None:
         """Exit, because the metaserver has fenced this process.

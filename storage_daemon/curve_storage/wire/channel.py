@@ -156,7 +156,7 @@ class Channel:
         self._tls = tls
         self._loop = loop
         self._link: _Link | None = None
-        self._ids = 0
+        self._last_request_id = 0
         self._sent_token: bytes | None = None
         self._connecting: asyncio.Task[None] | None = None
         # The type, meta and payload of the requests that have not been sent yet, by request ID.
@@ -198,7 +198,7 @@ class Channel:
     ) -> None:
         """Write a request to the connection, or queue it until there is one, and start its timeout."""
         loop = self._loop
-        self._ids = request_id = self._ids + 1
+        self._last_request_id = request_id = self._last_request_id + 1
         deadline = loop.time() + timeout
         link = self._link
         if link is not None:
@@ -244,8 +244,8 @@ class Channel:
             token = self._token()
             if token is not self._sent_token and token != self._sent_token:
                 self._hello(link, token)
-        self._ids += 1
-        link.send(type, ONEWAY, 0, self._ids, meta, payload, flush=True)
+        self._last_request_id += 1
+        link.send(type, ONEWAY, 0, self._last_request_id, meta, payload, flush=True)
         return True
 
     def flush(self) -> None:
@@ -344,9 +344,9 @@ class Channel:
     def _hello(self, link: _Link, token: bytes) -> None:
         """Present a token. The server handles frames in order, so there is no need to wait for its reply."""
         self._sent_token = token
-        self._ids += 1
+        self._last_request_id += 1
         meta = encrypt_hello(link.transport, _encode({"token": token, "client": self._client}))
-        link.send(_HELLO, 0, 0, self._ids, meta, b"")
+        link.send(_HELLO, 0, 0, self._last_request_id, meta, b"")
 
     def _attempt_failed(self, error: CurveError, link: _Link) -> None:
         if link.transport is not None:

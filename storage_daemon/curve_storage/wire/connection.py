@@ -195,13 +195,20 @@ class FrameConnection(asyncio.BufferedProtocol):
             self.flush()
 
     def _parse(self, nbytes: int) -> None:
-        """Account for `nbytes` newly received bytes, and deliver all frames that are now complete."""
+        """Account for `nbytes` newly received bytes, and deliver all frames that are now complete.
+
+        The steps for a frame are not separate methods, because they run for every request. The offsets in the buffer:
+
+            | header | meta | payload | further frames, of which the last may be incomplete |
+            start    |      |         frame_end                                             end
+                     |      payload_start
+                     meta_start
+        """
         self.received += nbytes
         if self._rest is not None:
             self._fill(nbytes)
             return
         self._end += nbytes
-        view = self._view
         buffer = self._buffer
         start, end = self._start, self._end
         limits = self.limits
@@ -210,27 +217,28 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._discard -= dropped
             start += dropped
         while end - start >= HEADER_SIZE:
+            # 1. Check the header.
             header: _HeaderFields = _unpack_header(buffer, start)
             magic, version, flags, kind, status, request_id, meta_length, payload_length, crc = header
             allowed = limits.get(kind)
             if allowed is None or magic != MAGIC or version != VERSION:
-                self._violation(header, start, end)
+                self._on_unexpected_header(header, start, end)
                 return
             max_meta, max_payload = allowed
             if meta_length > max_meta or payload_length > max_payload:
-                self._violation(header, start, end)
+                self._on_unexpected_header(header, start, end)
                 return
+
+            # 2. Wait for the whole meta section. One of the usual size will fit into the receive buffer.
             meta_start = start + HEADER_SIZE
             payload_start = meta_start + meta_length
-            # The meta section is incomplete. One of the usual size will fit into the receive buffer, so wait for it.
             if payload_start > end:
                 if meta_length > DEFAULT_MAX_META:
-                    self._start = start
-                    self._end = end
-                    self._receive_large_meta(header, meta_length)
+                    self._receive_large_meta(header, meta_length, start)
                     return
                 break
-            # Slicing the bytearray copies it, which is cheaper for small sizes than creating a view.
+
+            # 3. Verify the checksum. Slicing the bytearray copies it, which is cheaper for small sizes than a view.
             checksum = crc32c(buffer[start : start + PREFIX_SIZE])
             meta: Buffer = b""
             if meta_length:
@@ -239,36 +247,31 @@ class FrameConnection(asyncio.BufferedProtocol):
             if checksum != crc:
                 self._bad_checksum()
                 return
+
+            # 4. Wait for the whole payload. A small one will fit into the receive buffer, unless the meta was large.
             frame_end = payload_start + payload_length
-            if frame_end <= end:
-                if self.admit(kind, flags, request_id, meta_length, payload_length):
-                    payload = memoryview(buffer[payload_start:frame_end]) if payload_length else _EMPTY
-                    self.deliver(kind, flags, status, request_id, meta, payload)
-                if self.broken:
+            if frame_end > end:
+                if payload_length >= LARGE_PAYLOAD or meta_length > DEFAULT_MAX_META:
+                    self._start = self._end = 0
+                    self._receive_large_payload(_LargeFrame(header, meta), self._view[payload_start:end])
                     return
-                start = frame_end
-            # After large metadata, even a small payload may not fit into the receive buffer.
-            elif payload_length >= LARGE_PAYLOAD or meta_length > DEFAULT_MAX_META:
-                admitted = self.admit(kind, flags, request_id, meta_length, payload_length)
-                if self.broken:
-                    return
-                if not admitted:
-                    self._discard = frame_end - end
-                    start = end
-                    break
-                self._start = self._end = 0
-                self._begin_payload(_LargeFrame(header, meta), view[payload_start:end])
-                return
-            else:
-                # The rest of this frame will fit into the receive buffer.
                 break
+
+            # 5. Deliver the frame.
+            if self.admit(kind, flags, request_id, meta_length, payload_length):
+                payload = memoryview(buffer[payload_start:frame_end]) if payload_length else _EMPTY
+                self.deliver(kind, flags, status, request_id, meta, payload)
+            if self.broken:
+                return
+            start = frame_end
+        # An incomplete frame stays in the buffer, and is parsed again from its start when more bytes have arrived.
         self._start = start
         self._end = end
 
     # ---- frames larger than the buffer
 
-    def _receive_large_meta(self, header: _HeaderFields, meta_length: int) -> None:
-        """Move the incomplete meta section at the end of the receive buffer to its own buffer, and continue there."""
+    def _receive_large_meta(self, header: _HeaderFields, meta_length: int, start: int) -> None:
+        """Move the incomplete meta section of the frame at offset `start` to its own buffer, and continue there."""
         if not self.may_allocate():
             self.fail_protocol(
                 Unauthenticated(
@@ -278,16 +281,22 @@ class FrameConnection(asyncio.BufferedProtocol):
             return
         meta = bytearray(meta_length)
         view = memoryview(meta)
-        received = self._view[self._start + HEADER_SIZE : self._end]
+        received = self._view[start + HEADER_SIZE : self._end]
         view[: len(received)] = received
         frame = _LargeFrame(header, meta)
-        frame.prefix = bytes(self._view[self._start : self._start + PREFIX_SIZE])
+        frame.prefix = bytes(self._view[start : start + PREFIX_SIZE])
         self._large = frame
         self._rest = view[len(received) :]
         self._start = self._end = 0
 
-    def _begin_payload(self, frame: _LargeFrame, received: memoryview) -> None:
-        """Allocate the buffer for a frame's payload, which starts with the bytes in `received`, and continue there."""
+    def _receive_large_payload(self, frame: _LargeFrame, received: memoryview) -> None:
+        """Continue a frame's payload, which starts with `received`, in its own buffer. Discard it if it is refused."""
+        admitted = self.admit(frame.kind, frame.flags, frame.request_id, len(frame.meta), frame.payload_length)
+        if self.broken:
+            return
+        if not admitted:
+            self._discard = frame.payload_length - len(received)
+            return
         payload = SHARED_POOL.take(frame.payload_length)
         payload[: len(received)] = received
         frame.payload = payload
@@ -306,21 +315,18 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._large = None
         payload = frame.payload
         if payload is None:
-            # The meta section is complete, and the payload has not started.
-            if crc32c(frame.meta, crc32c(frame.prefix)) != frame.crc:
-                self._bad_checksum()
-                return
-            admitted = self.admit(frame.kind, frame.flags, frame.request_id, len(frame.meta), frame.payload_length)
-            if self.broken:
-                return
-            if not admitted:
-                self._discard = frame.payload_length
-                return
-            if frame.payload_length:
-                self._begin_payload(frame, _EMPTY)
-                return
-            payload = _EMPTY
-        self.deliver(frame.kind, frame.flags, frame.status, frame.request_id, frame.meta, payload)
+            self._on_large_meta_complete(frame)
+        else:
+            self.deliver(frame.kind, frame.flags, frame.status, frame.request_id, frame.meta, payload)
+
+    def _on_large_meta_complete(self, frame: _LargeFrame) -> None:
+        """Verify a frame's checksum. Then receive its payload, or deliver it if it has none."""
+        if crc32c(frame.meta, crc32c(frame.prefix)) != frame.crc:
+            self._bad_checksum()
+        elif frame.payload_length:
+            self._receive_large_payload(frame, _EMPTY)
+        elif self.admit(frame.kind, frame.flags, frame.request_id, len(frame.meta), 0) and not self.broken:
+            self.deliver(frame.kind, frame.flags, frame.status, frame.request_id, frame.meta, _EMPTY)
 
     def is_mid_frame(self) -> bool:
         """Return whether a frame that is too large for the buffer has been only partly received."""
@@ -328,7 +334,7 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     # ---- violations
 
-    def _violation(self, header: _HeaderFields, start: int, end: int) -> None:
+    def _on_unexpected_header(self, header: _HeaderFields, start: int, end: int) -> None:
         """Handle the frame at offset `start`, whose header is invalid, of an unknown type or over the size limits."""
         magic, version, _flags, kind, _status, request_id, meta_length, payload_length, crc = header
         upgrade = "Upgrade the older of the two programs"
@@ -345,15 +351,12 @@ class FrameConnection(asyncio.BufferedProtocol):
             )
             return
         max_meta, max_payload = self.limits.get(kind, UNKNOWN_LIMITS)
-        # An unknown type within the largest known limits is a request of a newer client, and no violation on a server.
-        # Only servers have their own table of limits. The type is added to that table and the frame is parsed again, so
-        # that `admit` rejects it while other requests on the connection continue.
-        if (
-            kind not in self.limits
-            and self.limits is not KNOWN_LIMITS
-            and meta_length <= max_meta
-            and payload_length <= max_payload
-        ):
+        # Only servers have their own table of limits.
+        is_server = self.limits is not KNOWN_LIMITS
+        is_within_limits = meta_length <= max_meta and payload_length <= max_payload
+        if is_server and kind not in self.limits and is_within_limits:
+            # This is a request of a newer client, and no violation. Parse it again with limits for its type, so that
+            # `admit` refuses it while the other requests on the connection continue.
             self.limits[kind] = UNKNOWN_LIMITS
             self._start = start
             self._end = end

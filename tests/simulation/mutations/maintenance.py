@@ -14,7 +14,7 @@ from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor
 from curve_storage.fs.metadata import sessions
-from curve_storage.fs.metadata.ops import compaction, sharing, slices, snapshot_pages
+from curve_storage.fs.metadata.ops import captured_slices, compaction, sharing, slices, snapshot_pages
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver import service
 from curve_storage.fs.protocol.model import MAX_INT64, Inode, Slice
@@ -170,23 +170,29 @@ def snapshot_ignores_leases(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("Slices that are removed while a snapshot is being taken become garbage", FILES, "snapshots")
 def capture_forgets_removed_slices(patch: pytest.MonkeyPatch) -> None:
-    original = sharing.remove_from_file
+    original = captured_slices.hold_before_removal
 
-    def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> bool:
-        is_handled = bool(file_slice.data) or sharing.is_shared(partition, inode.ino, file_slice)
-        return is_handled and original(partition, inode, seq, file_slice)
+    def hold_before_removal(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> None:
+        if file_slice.data or sharing.is_shared(partition, inode.ino, file_slice):
+            original(partition, inode, seq, file_slice)
 
-    patch.setattr(sharing, "remove_from_file", remove_from_file)
+    patch.setattr(captured_slices, "hold_before_removal", hold_before_removal)
 
 
 @mutation("A small file's data is lost to its snapshots when the file is overwritten", FILES, "snapshots")
 def snapshots_lose_small_files(patch: pytest.MonkeyPatch) -> None:
     original = sharing.remove_from_file
+    hold = captured_slices.hold_before_removal
 
     def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> bool:
         return not file_slice.data and original(partition, inode, seq, file_slice)
 
+    def hold_before_removal(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> None:
+        if not file_slice.data:
+            hold(partition, inode, seq, file_slice)
+
     patch.setattr(sharing, "remove_from_file", remove_from_file)
+    patch.setattr(captured_slices, "hold_before_removal", hold_before_removal)
 
 
 @mutation("A restored file is not counted as a user of its objects", FILES, "snapshots")

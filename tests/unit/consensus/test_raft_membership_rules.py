@@ -171,7 +171,7 @@ def test_member_that_declines_a_snapshot_because_it_has_the_entries_is_sent_appe
     lab.settle()
     leader.compact(8)
     progress = leader.progress[3] = Progress(3)
-    progress.snapshot()
+    progress.enter_snapshot()
     leader.snapshot_done(3, 2, lab.now)
     lab.advance(0.5)
     assert progress.state == REPLICATE and not lab.members[1].snapshots

@@ -354,7 +354,7 @@ def test_learner_caught_up_by_a_snapshot_unblocks_the_membership_change() -> Non
     lab.settle()
     assert leader.membership.learners == (4,) and not leader.membership.outgoing
     progress = leader.progress[4]
-    progress.snapshot()
+    progress.enter_snapshot()
     leader.snapshot_done(4, leader.log.last, lab.now)
     lab.settle()
     assert leader.membership.voters == (1, 2, 4), "the joint step was not taken"
@@ -367,7 +367,7 @@ def test_learner_that_caught_up_is_detected_at_the_next_tick() -> None:
     lab.settle()
     progress = leader.progress[4]
     progress.match = leader.log.last
-    progress.replicate()
+    progress.enter_replicate()
     lab.advance(0.1)
     assert leader.membership.voters == (1, 2, 4), "the joint step was not taken"
 

@@ -15,11 +15,11 @@ from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.filesystem_service import build_access
-from curve_storage.mds.master_keys import forget_active_key
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.restore.inventory import VolumeTraces
 from curve_storage.mds.restore.volumes import with_latest_key
 from curve_storage.mds.state import key_records
+from curve_storage.mds.state.key_activations import forget_active_key
 from curve_storage.mds.state.records import EntryRecord, FilesystemRecord, MountRecord
 from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.proto import filesystems_pb2 as pb

@@ -9,8 +9,9 @@ from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, compute_layout
+from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node
 from curve_operator.model.settings import ClusterSettings
+from curve_operator.planning.chunkserver_placement import compute_layout
 
 
 def settings(**spec: Any) -> ClusterSettings:

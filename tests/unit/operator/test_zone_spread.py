@@ -12,7 +12,8 @@ from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_operator import names
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, Slot, compute_layout
+from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, Slot
+from curve_operator.planning.chunkserver_placement import compute_layout
 from curve_storage.clock import ManualClock
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm

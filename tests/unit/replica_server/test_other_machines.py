@@ -286,5 +286,5 @@ async def test_restart_with_a_shorter_election_timeout_remembers_the_longer_one(
         await one.start()
         assert one.host.config.raft.former_lease == pytest.approx(former_lease)
         kept = max(timeout_ms, round(former_lease / 0.6 * 1000))
-        await until(lambda: one.daemon.mark._kept_timeout_ms == kept)  # noqa: B023
+        await until(lambda: one.daemon.mark._stored_timeout_ms == kept)  # noqa: B023
         await one.daemon.stop()

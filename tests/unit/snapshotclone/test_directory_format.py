@@ -17,7 +17,8 @@ from curve_storage.fs.protocol.snapshots import TreeInode, TreeItem, TreeLink, T
 from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemDecoder, TreeTotals
 from curve_storage.snapshotclone.store.directory_packer import Packer
 from curve_storage.snapshotclone.store.directory_unpacker import PageBuilder
-from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePiece
+from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content
+from curve_storage.snapshotclone.store.source_pages import SourcePiece
 from curve_storage.units import KiB, MiB
 
 TOP = TreeInode(0, 0, b"", stat.S_IFDIR | 0o755, 1, 2, 3, 4, 5, 4096)

@@ -45,11 +45,11 @@ class Model:
         self.set(state=structs.replace(self.site.state, **changes))
 
     def request(self, role: Role, *, force: bool) -> None:
-        self.set(desired_role=role, is_forced=force, may_finish=True)
+        self.set(desired_role=role, is_forced=force, may_try_last_offer=True)
 
     def crash(self) -> None:
         self.seen = None
-        self.set(published=None, is_due=True, may_finish=True)
+        self.set(published=None, is_due=True, may_try_last_offer=True)
         self.set_state(offer=None, damage=None)
 
     def lose_snapshot(self) -> None:
@@ -115,7 +115,7 @@ class Model:
     def _receive(self, offer: Offer, *, crashes: bool) -> None:
         assert self.site.is_held
         self.content, changes = None, self.peer.uploads.get(offer.id)
-        self.set(may_finish=False)
+        self.set(may_try_last_offer=False)
         if changes is None:
             self.set_state(damage=Damage(id=str(self._rng.random()), offer=offer.id, uid="", offset=0))
         elif not crashes:

@@ -5,7 +5,7 @@
 1. `observe` reads the Kubernetes objects and queries the MDS and etcd.
 2. `plan` compares the observed state with the spec and returns actions. It performs no I/O.
 3. `apply` executes the actions, with `write_secrets` for those that generate keys.
-4. `status` computes the resource's status.
+4. `status` computes the resource's status, with `health` and `disk_status`.
 
 No progress is kept in memory. Each reconcile derives the next step from the observed state, so the operator can be
 stopped at any point.

@@ -9,8 +9,8 @@ from curve_operator.names import abbreviate
 
 def _persistent_volumes(observed: ObservedCluster) -> list[str]:
     """Report the PersistentVolumes in this cluster, regardless of their CSI driver's name."""
-    claims = observed.persistent_volumes
-    return [f"{len(claims)} PersistentVolume(s) use this cluster: {abbreviate(claims)}"] if claims else []
+    volumes = observed.persistent_volumes
+    return [f"{len(volumes)} PersistentVolume(s) use this cluster: {abbreviate(volumes)}"] if volumes else []
 
 
 def _volumes(observed: ObservedCluster) -> list[str]:

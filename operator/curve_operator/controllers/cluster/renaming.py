@@ -71,6 +71,8 @@ def _find_users(settings: ClusterSettings, observed: ObservedCluster, secrets: s
     for pod in observed.credentials.pods:
         is_operated = pod.metadata.labels.get(names.LABEL_NAME) in (names.APPLICATION, names.STORE_APPLICATION)
         can_run = not pod.has_ended and pod.spec.node_name in usable_nodes
-        if is_operated and can_run and mounts_one(pod.spec) and pod.name.rpartition("-")[0] not in users:
+        # The name of a StatefulSet's pod is that of the StatefulSet with an ordinal.
+        is_workload_listed = pod.name.rpartition("-")[0] in users
+        if is_operated and can_run and mounts_one(pod.spec) and not is_workload_listed:
             users.add(pod.name)
     return sorted(users)

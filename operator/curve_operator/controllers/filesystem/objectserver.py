@@ -152,18 +152,16 @@ def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) 
 
     A drain of that node would wait forever for a replacement pod.
     """
-    recovered = (
-        Node(
-            node.name,
-            node.labels,
-            tuple(each for each in node.taints if not each.key.startswith(_NODE_STATE_TAINT_PREFIX)),
-        )
-        for node in observed.nodes
-        if node.name != observed.only_node
-    )
-    return bool(observed.only_node and observed.nodes) and not any(
-        mds_spread.can_schedule(node, options) for node in recovered
-    )
+    if not observed.only_node or not observed.nodes:
+        return False
+    others = (_as_recovered(node) for node in observed.nodes if node.name != observed.only_node)
+    return not any(mds_spread.can_schedule(node, options) for node in others)
+
+
+def _as_recovered(node: Node) -> Node:
+    """Return a node as it would be if it were ready and uncordoned."""
+    lasting_taints = tuple(each for each in node.taints if not each.key.startswith(_NODE_STATE_TAINT_PREFIX))
+    return Node(node.name, node.labels, lasting_taints, unschedulable=False, ready=True)
 
 
 def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:

@@ -36,7 +36,7 @@ from curve_operator.clients.mds import MdsConnection, describe_error
 from curve_operator.controllers.cluster.dependents import is_in_cluster
 from curve_operator.controllers.cluster.observe import list_nodes, list_owned
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
-from curve_operator.controllers.filesystem.added_stores import view_of
+from curve_operator.controllers.filesystem.added_servers import view_of
 from curve_operator.controllers.filesystem.observed import (
     FilesystemRecord,
     ObservedFilesystem,

@@ -75,19 +75,19 @@ def _space_condition(desired: FilesystemSettings, observed: ObservedFilesystem, 
     volume = observed.volume
     below_max_size = volume is not None and volume.size < desired.max_volume_size
     # The spec would let the volume grow, but the store reports that it cannot. The pool must be what limits it.
-    if below_max_size and report.capacity and report.limit == report.capacity:
-        growth = "its volume cannot grow to objectServer.maxSize because the pool has no space"
-        reason = "PoolFull"
-        remedy = f", and {growth}. Add disks, delete volumes or files, or empty the trash"
-        if not report.nearly_full:
-            return ConditionUpdate("SpaceAvailable", True, reason, f"the object store has free space, but {growth}")
-    elif not report.nearly_full:
+    is_pool_full = below_max_size and bool(report.capacity) and report.limit == report.capacity
+    cannot_grow = "its volume cannot grow to objectServer.maxSize because the pool has no space"
+    if not report.nearly_full:
+        if is_pool_full:
+            text = f"the object store has free space, but {cannot_grow}"
+            return ConditionUpdate("SpaceAvailable", True, "PoolFull", text)
         return ConditionUpdate("SpaceAvailable", True, "Sufficient", "the object store is not short of space")
+    if is_pool_full:
+        remedy = f", and {cannot_grow}. Add disks, delete volumes or files, or empty the trash"
     elif desired.spec.s3 is not None:
-        reason = "NearlyFull"
         remedy = ". Raise the bucket's quota, or delete files"
     else:
-        reason = "NearlyFull"
         remedy = ". Raise objectServer.maxSize, or delete files"
+    reason = "PoolFull" if is_pool_full else "NearlyFull"
     amount = f" ({format_size(report.free or 0)} of {format_size(report.capacity)} free)" if report.capacity else ""
     return ConditionUpdate("SpaceAvailable", False, reason, f"the object store is nearly full{amount}{remedy}")

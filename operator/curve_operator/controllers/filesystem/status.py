@@ -71,26 +71,39 @@ def build_status(
     if observed.cluster_resource is not None:
         # A file system that cannot be examined stays in use, so that its cluster's deletion remains blocked.
         in_use = "; ".join(find_users(desired, observed)) or (before.in_use if unknown else "")
-    return before.model_copy(
-        update={
-            "observed_generation": generation,
-            "phase": phase,
-            "message": message,
-            "waiting_for": plan.waiting,
-            "notes": plan.notes,
-            "store": desired.store,
-            "in_use": in_use,
-            "conditions": merge_conditions(updates, before.conditions, generation, now),
-            **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
-            **({"stores": _store_statuses(created)} if created else {}),
-            **({"metadata_partitions": created.partitions} if created else {}),
-            **({"space": space_status(reported.space)} if created and reported.space else {}),
-            **({"volume_id": observed.volume.id} if created and observed.volume else {}),
-            **(
-                {"used_bytes": usage.bytes, "used": format_size(usage.bytes), "files": usage.files - 1} if usage else {}
-            ),
-        }
-    )
+    changes: dict[str, object] = {
+        "observed_generation": generation,
+        "phase": phase,
+        "message": message,
+        "waiting_for": plan.waiting,
+        "notes": plan.notes,
+        "store": desired.store,
+        "in_use": in_use,
+        "conditions": merge_conditions(updates, before.conditions, generation, now),
+    }
+    if created:
+        changes |= _describe_created(created, observed)
+    return before.model_copy(update=changes)
+
+
+def _describe_created(record: FilesystemRecord, observed: ObservedFilesystem) -> dict[str, object]:
+    """Return the status fields that only an existing file system has, as far as they could be observed."""
+    reported = observed.reported
+    fields: dict[str, object] = {
+        "id": record.id,
+        "cluster_id": reported.cluster_id,
+        "mounts": len(record.mounts),
+        "stores": _store_statuses(record),
+        "metadata_partitions": record.partitions,
+    }
+    if reported.space:
+        fields["space"] = space_status(reported.space)
+    if observed.volume:
+        fields["volume_id"] = observed.volume.id
+    if usage := reported.usage:
+        # The root directory does not count as a file.
+        fields |= {"used_bytes": usage.bytes, "used": format_size(usage.bytes), "files": usage.files - 1}
+    return fields
 
 
 def _store_statuses(record: FilesystemRecord) -> list[StoreStatus]:

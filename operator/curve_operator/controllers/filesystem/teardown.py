@@ -18,7 +18,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from curve_operator import names
-from curve_operator.controllers.filesystem import added_stores
+from curve_operator.controllers.filesystem import added_servers
 from curve_operator.controllers.filesystem.actions import DeleteFilesystem, DeleteVolume, FilesystemPlan, LabelVolume
 from curve_operator.controllers.filesystem.observed import DELETED, FilesystemRecord, ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
@@ -136,7 +136,7 @@ def _plan_object_servers(
     is_any_left = bool(observed.objects)
     keep_volumes = _may_hold_other_data(desired, observed) or not _is_cluster_reached(observed)
     for number in sorted({*observed.added_objects, *observed.reported.added_volumes}):
-        is_any_left |= added_stores.plan_removal(observed, number, now, plan, keep_volume=keep_volumes)
+        is_any_left |= added_servers.plan_removal(observed, number, now, plan, keep_volume=keep_volumes)
     if is_any_left:
         plan.wait_for("the object store's Kubernetes objects to be deleted")
     return is_any_left

@@ -7,5 +7,6 @@ volume can be exported over NBD.
 - `device`: the `BlockDevice` interface that both front ends serve.
 - `volume_file`: the FUSE file system.
 - `loop`: management of loop devices.
-- `nbd_protocol`, `nbd_server`: the NBD export. `nbd_client` is a small client for the demo and for tests.
+- `nbd_protocol`, `nbd_server`, `nbd_replies`: the NBD export.
+- `nbd_client`: a small client for the demo and for tests.
 """

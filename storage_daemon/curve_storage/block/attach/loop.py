@@ -94,7 +94,7 @@ def _sequence(number: int, sys: Path) -> int:
 def find_binding(number: int, sequence: int, sys: Path = Path("/sys")) -> LoopDevice | None:
     """Return /dev/loop`number` if it is still bound as it was when its kernel `diskseq` was `sequence`, else None."""
     for device in bound_devices(sys):
-        if device.number == number and device.sequence == sequence != 0:
+        if device.number == number and sequence != 0 and device.sequence == sequence:
             return device
     return None
 
@@ -115,8 +115,8 @@ def backing_file(device: LoopDevice) -> BackingFile | None:
     """
     buffer = bytearray(_INFO.size)
     try:
-        with _OpenDevice(device, os.O_RDONLY) as fd:
-            fcntl.ioctl(fd.number, _GET_STATUS, buffer)
+        with _OpenDevice(device, os.O_RDONLY) as opened:
+            fcntl.ioctl(opened.descriptor, _GET_STATUS, buffer)
     except (OSError, CurveError):
         return None
     backing_device, backing_ino, *_ = _INFO.unpack(buffer)
@@ -186,9 +186,9 @@ def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: in
     name = os.fsencode(device.backing)[-63:]
     info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, name, b"", b"", 0, 0)
     config = _CONFIG.pack(backing, block_size, info)
-    with _OpenDevice(device, os.O_RDONLY if read_only else os.O_RDWR) as fd:
+    with _OpenDevice(device, os.O_RDONLY if read_only else os.O_RDWR) as opened:
         try:
-            fcntl.ioctl(fd.number, _CONFIGURE, config)
+            fcntl.ioctl(opened.descriptor, _CONFIGURE, config)
         except OSError as error:
             if error.errno == errno.EBUSY:
                 return None
@@ -198,20 +198,20 @@ def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: in
 
 def set_capacity(device: LoopDevice) -> None:
     """Resize the device to the current size of its backing file."""
-    with _OpenDevice(device, os.O_RDONLY) as fd:
-        fcntl.ioctl(fd.number, _SET_CAPACITY)
+    with _OpenDevice(device, os.O_RDONLY) as opened:
+        fcntl.ioctl(opened.descriptor, _SET_CAPACITY)
 
 
 def flush(device: LoopDevice) -> None:
     """Write back the cached data of the device and of a file system on it, in whichever namespace that is mounted."""
-    with _OpenDevice(device, os.O_RDONLY) as fd:
-        fcntl.ioctl(fd.number, _BLKFLSBUF)
+    with _OpenDevice(device, os.O_RDONLY) as opened:
+        fcntl.ioctl(opened.descriptor, _BLKFLSBUF)
 
 
 def open_exclusively(device: LoopDevice) -> int:
     """Return a descriptor that keeps the device from being mounted. Raise InUse if it already is."""
     try:
-        return _OpenDevice(device, os.O_RDONLY | os.O_EXCL).number
+        return _OpenDevice(device, os.O_RDONLY | os.O_EXCL).descriptor
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
@@ -270,10 +270,10 @@ def has_ended(device: LoopDevice) -> bool:
 
 def _clear(device: LoopDevice, flags: int) -> None:
     """Ask the kernel to unbind the device on its last close, unless the binding has already ended."""
-    with _OpenDevice(device, flags) as fd:
+    with _OpenDevice(device, flags) as opened:
         # The open call can block for a long time. While the device is open, its binding cannot change.
         if not has_ended(device):
-            fcntl.ioctl(fd.number, _CLR_FD)
+            fcntl.ioctl(opened.descriptor, _CLR_FD)
 
 
 def _holders(device: LoopDevice) -> list[str]:
@@ -312,25 +312,25 @@ def _cancel_autoclear(device: LoopDevice) -> None:
     """Cancel a pending request to unbind the device on its last close."""
     buffer = bytearray(_INFO.size)
     try:
-        with _OpenDevice(device, os.O_RDONLY) as fd:
-            fcntl.ioctl(fd.number, _GET_STATUS, buffer)
+        with _OpenDevice(device, os.O_RDONLY) as opened:
+            fcntl.ioctl(opened.descriptor, _GET_STATUS, buffer)
             fields = list(_INFO.unpack(buffer))
             fields[_INFO_FLAGS] &= ~_AUTOCLEAR
-            fcntl.ioctl(fd.number, _SET_STATUS, _INFO.pack(*fields))
+            fcntl.ioctl(opened.descriptor, _SET_STATUS, _INFO.pack(*fields))
     except (OSError, NotFound):
         # The device has been unbound in the meantime.
         pass
 
 
 class _OpenDevice:
-    """A context manager that opens a loop device and provides its descriptor as `number`."""
+    """A context manager that opens a loop device and provides its `descriptor`."""
 
     def __init__(self, device: LoopDevice, flags: int) -> None:
         ensure_node(device)
-        self.number = os.open(device.path, flags | os.O_CLOEXEC | os.O_NONBLOCK)
+        self.descriptor = os.open(device.path, flags | os.O_CLOEXEC | os.O_NONBLOCK)
 
     def __enter__(self) -> _OpenDevice:
         return self
 
     def __exit__(self, *_: object) -> None:
-        os.close(self.number)
+        os.close(self.descriptor)

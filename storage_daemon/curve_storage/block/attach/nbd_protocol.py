@@ -23,6 +23,10 @@ STRUCTURED_REPLY_MAGIC: Final = 0x668E33EF
 MAX_PAYLOAD: Final = 32 * MiB
 PREFERRED_BLOCK: Final = 4 * KiB
 _MAX_OPTION: Final = 64 * KiB
+# The handshake flags, which have the same values for the server (NBD_FLAG_*) and the client (NBD_FLAG_C_*).
+_FIXED_NEWSTYLE: Final = 1
+_NO_ZEROES: Final = 2
+_HANDSHAKE_FLAGS: Final = _FIXED_NEWSTYLE | _NO_ZEROES
 
 OPTION: Final = Struct(">8sII")  # magic, option, length
 OPTION_REPLY: Final = Struct(">QIII")  # magic, option, type, length
@@ -154,15 +158,14 @@ class Negotiation:
     connection must be closed.
     """
 
-    # The handshake flags are NBD_FLAG_FIXED_NEWSTYLE and NBD_FLAG_NO_ZEROES.
-    greeting = INIT_MAGIC + OPTION_MAGIC + (0b11).to_bytes(2, "big")
+    greeting = INIT_MAGIC + OPTION_MAGIC + _HANDSHAKE_FLAGS.to_bytes(2, "big")
 
     def __init__(self, export: Export) -> None:
         self.transmission: Export | None = None
         self.structured = False
         self.closed = False
         self._export = export
-        self._flags: int | None = None
+        self._client_flags: int | None = None
 
     def feed(self, data: memoryview) -> tuple[int, bytes]:
         """Process received bytes, and return the number of bytes consumed and the reply to send."""
@@ -177,13 +180,12 @@ class Negotiation:
 
     def _step(self, data: memoryview, out: bytearray) -> int:
         """Handle the client's flags or its next option. Return the bytes consumed, or 0 if more are needed."""
-        if self._flags is None:
+        if self._client_flags is None:
             if len(data) < 4:
                 return 0
-            self._flags = int.from_bytes(data[:4], "big")
-            # The client must set NBD_FLAG_C_FIXED_NEWSTYLE (bit 0), and may set NBD_FLAG_C_NO_ZEROES (bit 1).
-            if self._flags & ~0b11 or not self._flags & 1:
-                raise InvalidArgument(f"unknown NBD client flags {self._flags:#x}")
+            self._client_flags = int.from_bytes(data[:4], "big")
+            if self._client_flags & ~_HANDSHAKE_FLAGS or not self._client_flags & _FIXED_NEWSTYLE:
+                raise InvalidArgument(f"unknown NBD client flags {self._client_flags:#x}")
             return 4
         if len(data) < OPTION.size:
             return 0
@@ -204,7 +206,7 @@ class Negotiation:
                 raise InvalidArgument("the NBD client requested an export that does not exist")
             out += export.size.to_bytes(8, "big") + export.flags.to_bytes(2, "big")
             # Unless the client has set NBD_FLAG_C_NO_ZEROES, it expects 124 reserved bytes.
-            if not (self._flags or 0) & 0b10:
+            if not (self._client_flags or 0) & _NO_ZEROES:
                 out += bytes(124)
             self.transmission = export
         elif option == Option.ABORT:

@@ -1,15 +1,17 @@
 """An NBD server that exports one device on a Unix socket.
 
-To avoid copies, a large write is received directly into the buffer that is passed to the device, and read data is sent
-without being joined to its header. Small replies are batched, and sent no later than the reply to the last request in
-flight.
+Each client has a `_Connection`, in which a request passes through these steps:
 
-Each request takes one of two paths. A small read or write takes the device's *fast path*: `start_read` or `start_write`
-queues it, `submit` sends all queued requests together, and it completes through a callback (`_FastRequest`). Every
-other request runs in an asyncio task, as does one that the fast path declines.
+1. The transport receives bytes into the *receive buffer* (`get_buffer`, `buffer_updated`).
+2. `_parse` takes the requests out of it. The data of a *small* write is copied out. A *large* write gets a buffer of
+   its own, into which the transport receives the rest of its data directly.
+3. A read or write takes the device's *fast path* if the device accepts it there: `start_read` or `start_write` queues
+   it, `submit` sends all queued requests together, and it completes in `on_fast_done`. Any other request gets a task.
+4. `NbdReplyWriter` sends the reply. Replies may come in any order, because each repeats the *cookie* that the client
+   chose for its request.
 
-Replies may be sent in any order, because each repeats the *cookie* that the client chose for its request. A client that
-has negotiated *structured* replies gets another header on the replies to its reads.
+A connection is *saturated* while too much is in flight or the client does not read its replies. Steps 1 and 2 then
+pause. The flag FUA (force unit access) asks for a change to be durable before it is acknowledged.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from typing import Final, cast
 
 from curve_storage.block.attach import nbd_protocol as nbd
 from curve_storage.block.attach.device import BlockDevice, Buffer
+from curve_storage.block.attach.nbd_replies import NbdReplyWriter
 from curve_storage.clock import Clock
 from curve_storage.errors import InvalidArgument, NoSpace, OutOfRange, PermissionDenied
 from curve_storage.fuse.statistics import SessionStatistics
@@ -35,11 +38,11 @@ from curve_storage.units import KiB, MiB
 _RECEIVE_BUFFER_SIZE: Final = 256 * KiB
 # The minimum free space in the receive buffer that is offered to the socket.
 _MIN_RECEIVE_SPACE: Final = 128 * KiB
+# A write of at least this many bytes is large. A smaller one always fits into the space that `get_buffer` keeps free.
+_LARGE_WRITE: Final = _MIN_RECEIVE_SPACE // 2
 # Per connection, reading pauses while this many requests or _MAX_BYTES bytes are in flight.
 _MAX_REQUESTS: Final = 256
 _MAX_BYTES: Final = 64 * MiB
-_JOIN_BELOW: Final = 64 * KiB
-"""Replies smaller than this many bytes are concatenated before they are sent."""
 # How many large write buffers are kept for reuse.
 _MAX_POOLED_BUFFERS: Final = 16
 
@@ -51,7 +54,6 @@ _KNOWN_COMMANDS: Final = {int(command) for command in nbd.Command}
 _MUTATING_COMMANDS: Final = {_WRITE, int(nbd.Command.TRIM), int(nbd.Command.WRITE_ZEROES)}
 _REQUEST_SIZE: Final = nbd.REQUEST.size
 _unpack_request: Final = nbd.REQUEST.unpack_from
-_pack_data_chunk: Final = nbd.DATA_CHUNK.pack
 
 
 class NbdServer:
@@ -164,7 +166,7 @@ class _FastRequest:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """One client connection: negotiation, request parsing, replies and flow control."""
+    """One client connection: negotiation, parsing and running of requests, and flow control."""
 
     def __init__(self, server: NbdServer) -> None:
         # The monotonic start time of each unanswered request (a `_FastRequest` or a task), oldest first.
@@ -172,21 +174,17 @@ class _Connection(asyncio.BufferedProtocol):
         self._server = server
         self._device = server.device
         self._negotiation = nbd.Negotiation(server.export())
-        self._size = 0
+        self._export_size = 0
         self._read_only = server.device.read_only
         self._receive_buffer = memoryview(bytearray(_RECEIVE_BUFFER_SIZE))
         # The range of the receive buffer that has not been parsed yet.
-        self._start = self._end = 0
-        # The part of a large write's buffer that has not been received yet.
+        self._unparsed_start = self._unparsed_end = 0
+        # The part of a large write's buffer that has not been received yet, and what to call once it has.
         self._large_write_rest: memoryview | None = None
         self._begin_large_write: Callable[[], None] | None = None
         self._inflight_bytes = 0
-        # The monotonic time at which the requests that are being parsed count as started.
+        # The start time of the fast-path requests that are being parsed. The clock is read once for all of them.
         self._parsed_at = 0.0
-        # The replies that the next `_flush` sends. While `_flush_due` is set, that call is scheduled or imminent.
-        self._out: list[Buffer] = []
-        self._out_size = 0
-        self._flush_due = False
         # Whether parsing has ended permanently. The requests in flight still finish.
         self._stopped = False
         # Whether reading from the transport is paused.
@@ -196,6 +194,7 @@ class _Connection(asyncio.BufferedProtocol):
         # Whether the client has sent NBD_CMD_DISC.
         self._disconnecting = False
         self._transport: asyncio.Transport
+        self._replies: NbdReplyWriter
         self._loop = asyncio.get_running_loop()
 
     # -- Transport callbacks
@@ -203,6 +202,7 @@ class _Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports are not subclasses of asyncio.Transport.
         self._transport = cast(asyncio.Transport, transport)
+        self._replies = NbdReplyWriter(self._transport, self._negotiation)
         self._transport.set_write_buffer_limits(high=_MAX_BYTES)
         self._transport.write(self._negotiation.greeting)
         self._server.add(self)
@@ -231,23 +231,23 @@ class _Connection(asyncio.BufferedProtocol):
         self._pause_reading()
 
     def hang_up(self) -> None:
-        self._flush()
+        self._replies.flush()
         self._transport.close()
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the memory into which the transport receives next: a large write's buffer or the usual one."""
         if self._large_write_rest is not None:
             return self._large_write_rest
-        if self._start == self._end:
-            self._start = self._end = 0
+        if self._unparsed_start == self._unparsed_end:
+            self._unparsed_start = self._unparsed_end = 0
             return self._receive_buffer
-        if _RECEIVE_BUFFER_SIZE - self._end < _MIN_RECEIVE_SPACE:
+        if _RECEIVE_BUFFER_SIZE - self._unparsed_end < _MIN_RECEIVE_SPACE:
             # Make room by moving the unparsed bytes to the front.
-            rest = bytes(self._receive_buffer[self._start : self._end])
+            rest = bytes(self._receive_buffer[self._unparsed_start : self._unparsed_end])
             self._receive_buffer[: len(rest)] = rest
-            self._start = 0
-            self._end = len(rest)
-        return self._receive_buffer[self._end :]
+            self._unparsed_start = 0
+            self._unparsed_end = len(rest)
+        return self._receive_buffer[self._unparsed_end :]
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._large_write_rest is not None:
@@ -261,7 +261,7 @@ class _Connection(asyncio.BufferedProtocol):
             self._parsed_at = self._server.clock.monotonic()
             begin()
         else:
-            self._end += nbytes
+            self._unparsed_end += nbytes
         self._parse()
 
     # -- Parsing requests
@@ -287,38 +287,38 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _negotiate(self) -> bool:
         """Advance the negotiation, and return whether the transmission phase has begun."""
-        used, reply = self._negotiation.feed(self._receive_buffer[self._start : self._end])
-        self._start += used
+        used, reply = self._negotiation.feed(self._receive_buffer[self._unparsed_start : self._unparsed_end])
+        self._unparsed_start += used
         if reply:
             self._transport.write(reply)
         export = self._negotiation.transmission
         if export is not None:
-            self._size = export.size
+            self._export_size = export.size
         if self._negotiation.closed:
             self._stopped = True
             self._transport.close()
-        elif self._end - self._start >= _RECEIVE_BUFFER_SIZE - _MIN_RECEIVE_SPACE:
+        elif self._unparsed_end - self._unparsed_start >= _RECEIVE_BUFFER_SIZE - _MIN_RECEIVE_SPACE:
             raise InvalidArgument("the NBD option is too large")
         return export is not None
 
     def _parse_request(self) -> bool:
         """Start the next request in the receive buffer. Return False if it is incomplete or is a disconnect."""
-        available = self._end - self._start
+        available = self._unparsed_end - self._unparsed_start
         if available < _REQUEST_SIZE:
             return False
-        magic, flags, command, cookie, offset, length = _unpack_request(self._receive_buffer, self._start)
+        magic, flags, command, cookie, offset, length = _unpack_request(self._receive_buffer, self._unparsed_start)
         if magic != nbd.REQUEST_MAGIC:
             raise InvalidArgument("invalid magic number in the NBD request")
-        body = self._start + _REQUEST_SIZE
+        data_start = self._unparsed_start + _REQUEST_SIZE
         if command == _WRITE:
-            return self._parse_write(flags, cookie, offset, length, body)
-        self._start = body
+            return self._parse_write(flags, cookie, offset, length, data_start)
+        self._unparsed_start = data_start
         if command == _DISC:
             self._disconnect()
             return False
         error = self._validate(command, offset, length)
         if error:
-            self._reply_error(command, cookie, error)
+            self._replies.add_error(command, cookie, error)
             return True
         if command == _READ:
             fast_request = _FastRequest(self, False, cookie, offset, length, None)
@@ -326,13 +326,13 @@ class _Connection(asyncio.BufferedProtocol):
                 self._track_fast_request(fast_request)
                 return True
         elif command == _FLUSH and self._device.flushed:
-            self._reply(cookie)
+            self._replies.add_success(cookie)
             return True
         self._start_task(self._run(command, flags, cookie, offset, length), length if command == _READ else 0)
         return True
 
-    def _parse_write(self, flags: int, cookie: int, offset: int, length: int, body: int) -> bool:
-        """Start a write whose data begins at the position `body` of the receive buffer.
+    def _parse_write(self, flags: int, cookie: int, offset: int, length: int, data_start: int) -> bool:
+        """Start a write whose data begins at the position `data_start` of the receive buffer.
 
         A small write is copied out once it has arrived completely, and the result is False until then. A large write
         gets its own buffer, into which the rest of its data is received. Even an invalid write is answered only after
@@ -341,26 +341,35 @@ class _Connection(asyncio.BufferedProtocol):
         if length > nbd.MAX_PAYLOAD:
             raise InvalidArgument(f"the NBD write of {length} bytes exceeds the maximum of {nbd.MAX_PAYLOAD}")
         error = self._validate(_WRITE, offset, length)
-        arrived = min(self._end - body, length)
-        # A write of this size always fits into the space that `get_buffer` keeps free.
-        if length < _MIN_RECEIVE_SPACE // 2:
+        arrived = min(self._unparsed_end - data_start, length)
+        if length < _LARGE_WRITE:
             if arrived < length:
                 return False
-            self._start = body + length
+            self._unparsed_start = data_start + length
             if error:
-                self._reply_error(_WRITE, cookie, error)
+                self._replies.add_error(_WRITE, cookie, error)
             else:
-                data = memoryview(bytes(self._receive_buffer[body : body + length]))
+                data = memoryview(bytes(self._receive_buffer[data_start : data_start + length]))
                 self._begin_write(flags, cookie, offset, data, None)
-            return True
+        else:
+            self._receive_large_write(flags, cookie, offset, length, data_start, arrived, error)
+        return True
+
+    def _receive_large_write(
+        self, flags: int, cookie: int, offset: int, length: int, data_start: int, arrived: int, error: int
+    ) -> None:
+        """Move the first `arrived` bytes of a write to its own buffer, and start it once that buffer is full.
+
+        Unless `error` is 0, the write is then rejected with it instead.
+        """
         buffer = self._server.acquire_buffer(length)
         view = memoryview(buffer)[:length]
-        view[:arrived] = self._receive_buffer[body : body + arrived]
-        self._start = body + arrived
+        view[:arrived] = self._receive_buffer[data_start : data_start + arrived]
+        self._unparsed_start = data_start + arrived
 
         def begin() -> None:
             if error:
-                self._reply_error(_WRITE, cookie, error)
+                self._replies.add_error(_WRITE, cookie, error)
             else:
                 self._begin_write(flags, cookie, offset, view, buffer)
 
@@ -369,7 +378,6 @@ class _Connection(asyncio.BufferedProtocol):
         else:
             self._large_write_rest = view[arrived:]
             self._begin_large_write = begin
-        return True
 
     def _validate(self, command: int, offset: int, length: int) -> int:
         """Return the NBD error number with which to reject a request, or 0 if the request is valid."""
@@ -379,7 +387,7 @@ class _Connection(asyncio.BufferedProtocol):
             return int(nbd.ErrorNumber.EPERM)
         if command == _READ and length > nbd.MAX_PAYLOAD:
             return int(nbd.ErrorNumber.EOVERFLOW)
-        if command != _FLUSH and offset + length > self._size:
+        if command != _FLUSH and offset + length > self._export_size:
             return int(nbd.ErrorNumber.ENOSPC if command in _MUTATING_COMMANDS else nbd.ErrorNumber.EINVAL)
         return 0
 
@@ -398,17 +406,18 @@ class _Connection(asyncio.BufferedProtocol):
     def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
         server = self._server
         del self.inflight[fast_request]
-        last = not self.inflight
-        # The last reply is flushed immediately below, so there is no need to schedule a flush.
-        self._flush_due |= last
+        # With nothing else in flight, no further reply could join this one, so it is sent at once.
+        is_last = not self.inflight
+        if is_last:
+            self._replies.promise_flush()
         if error is not None:
             self._handle_failure(_WRITE if fast_request.write else _READ, fast_request.cookie, error)
         elif fast_request.write:
-            self._reply(fast_request.cookie)
+            self._replies.add_success(fast_request.cookie)
         else:
-            self._reply_data(fast_request.cookie, fast_request.offset, data)
-        if last:
-            self._flush()
+            self._replies.add_data(fast_request.cookie, fast_request.offset, data)
+        if is_last:
+            self._replies.flush()
         if fast_request.buffer is not None:
             server.release_buffer(fast_request.buffer)
         statistics = server.statistics.writes if fast_request.write else server.statistics.reads
@@ -446,7 +455,7 @@ class _Connection(asyncio.BufferedProtocol):
             await self._device.write(offset, data)
             if flags & nbd.CommandFlag.FUA:
                 await self._device.flush()
-            self._reply(cookie)
+            self._replies.add_success(cookie)
         except Exception as error:
             self._handle_failure(_WRITE, cookie, error)
         finally:
@@ -460,7 +469,7 @@ class _Connection(asyncio.BufferedProtocol):
         statistics = self._server.statistics
         try:
             if command == _READ:
-                self._reply_data(cookie, offset, await self._device.read(offset, length))
+                self._replies.add_data(cookie, offset, await self._device.read(offset, length))
                 statistics.reads.record(self._server.clock.monotonic() - started, length)
                 return
             if command == nbd.Command.FLUSH:
@@ -470,7 +479,7 @@ class _Connection(asyncio.BufferedProtocol):
                 await self._device.discard(offset, length)
                 if flags & nbd.CommandFlag.FUA:
                     await self._device.flush()
-            self._reply(cookie)
+            self._replies.add_success(cookie)
             statistics.others.record(self._server.clock.monotonic() - started, 0)
         except Exception as error:
             self._handle_failure(command, cookie, error)
@@ -478,58 +487,7 @@ class _Connection(asyncio.BufferedProtocol):
     def _handle_failure(self, command: int, cookie: int, error: BaseException) -> None:
         self._server.statistics.errors += 1
         self._server.log.warning("NBD request failed", reason=repr(error))
-        self._reply_error(command, cookie, nbd_error_for(error))
-
-    # -- Sending replies
-
-    def _reply(self, cookie: int) -> None:
-        self._queue_output(nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie))
-
-    def _reply_data(self, cookie: int, offset: int, data: Buffer) -> None:
-        size = len(data)
-        large = size >= _JOIN_BELOW
-        # A large reply is flushed immediately below, so there is no need to schedule a flush.
-        self._flush_due |= large
-        if self._negotiation.structured:
-            length = nbd.DATA_OFFSET_SIZE + size
-            head = _pack_data_chunk(
-                nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_OFFSET_DATA, cookie, length, offset
-            )
-        else:
-            head = nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, 0, cookie)
-        # The header is too small to matter for `_out_size`.
-        self._out.append(head)
-        self._queue_output(data)
-        if large:
-            self._flush()
-
-    def _reply_error(self, command: int, cookie: int, number: int) -> None:
-        if self._negotiation.structured and command == _READ:
-            body = nbd.CHUNK_ERROR.pack(number, 0)
-            head = nbd.CHUNK.pack(nbd.STRUCTURED_REPLY_MAGIC, nbd.CHUNK_DONE, nbd.CHUNK_ERROR_TYPE, cookie, len(body))
-            self._queue_output(head + body)
-        else:
-            self._queue_output(nbd.SIMPLE_REPLY.pack(nbd.SIMPLE_REPLY_MAGIC, number, cookie))
-
-    def _queue_output(self, piece: Buffer) -> None:
-        if not self._flush_due:
-            self._flush_due = True
-            self._loop.call_soon(self._flush)
-        self._out.append(piece)
-        self._out_size += len(piece)
-
-    def _flush(self) -> None:
-        out = self._out
-        size = self._out_size
-        self._out = []
-        self._out_size = 0
-        self._flush_due = False
-        if not out or self._transport.is_closing():
-            return
-        if size < _JOIN_BELOW:
-            self._transport.write(b"".join(out))
-        else:
-            self._transport.writelines(out)
+        self._replies.add_error(command, cookie, nbd_error_for(error))
 
     # -- Flow control
 

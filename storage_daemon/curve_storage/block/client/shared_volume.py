@@ -1,18 +1,18 @@
 """Read and write a volume that is attached to several nodes, of which only the current owner may write.
 
-The MDS starts a new epoch whenever the owner or the attachments change (see `mds.volumes.sharing`). A `SharedVolume`
-opens an ordinary `BlockVolume` for each epoch: for writing if this machine is the owner, and otherwise for reading.
-Requests that the end of an epoch interrupts are repeated in the next one.
+- An *attachment* is one node's right to use the volume. It is identified by the epoch in which it began.
+- An *epoch* is a period in which neither the attachments nor the owner change (see `mds.volumes.sharing`).
+- A *session* is the ordinary `BlockVolume` that this node opens for one epoch. It can write only if the node is the
+  *owner*, which the MDS records as the volume's `holder`.
+- Ownership is *explicit* if it changes only through `acquire`, and *automatic* if a node asks for it in order to write.
+
+For example, node A owns the volume in epoch 5, and node B acquires it. The MDS starts epoch 6, which fences the
+sessions of both nodes. `_serve_epoch` then opens a read-only session on A and a writable one on B, and the interrupted
+requests are repeated in those. The end of a session is thus routine. Only the end of the attachment, or `close`, is
+final (`_final_error`).
 
 The MDS opens a session only after all copysets have fenced the earlier epochs. By the time a write is repeated or
 refused, its earlier attempts can therefore no longer be applied.
-
-In this module, a *session* is the `BlockVolume` of one epoch. Ownership is either *explicit*, and changes only through
-`acquire`, or *automatic*, in which case a node asks for it whenever it has something to write.
-
-An *attachment* is one node's right to use the volume. It is identified by the epoch in which it began, and outlives the
-later epochs. The end of a session is therefore routine, and `_serve_epoch` opens the next one. Only the end of the
-attachment, or `close`, is final (`_final_error`). The volume's *holder* is the node of its owner.
 """
 
 from __future__ import annotations
@@ -70,11 +70,11 @@ class SharedVolume:
         self._is_explicit = attachment.sharing != mds_pb2.SHARING_AUTOMATIC
         self._session: BlockVolume | None = None
         self._session_changed = asyncio.Event()
-        self._opened_at = 0.0
-        self._read_only_sessions = 0
-        """The number of sessions opened as a reader.
+        self._session_opened_at = 0.0
+        self._tenure = 0
+        """A number that stays the same for as long as this node remains the owner.
 
-        A former owner always opens one before it acquires the volume again, so a change reveals a loss of ownership.
+        It counts the read-only sessions, because a former owner always opens one before it acquires the volume again.
         """
         self._acquiring = asyncio.Lock()
         self._is_started = False
@@ -164,28 +164,29 @@ class SharedVolume:
     # ---- I/O
 
     async def read(self, offset: int, length: int) -> Buffer:
-        return await self._query(lambda session: session.read(offset, length))
+        return await self._run_in_any_session(lambda session: session.read(offset, length))
 
     async def write(self, offset: int, data: Buffer) -> None:
-        await self._mutate(lambda session: session.write(offset, data), self._read_only_sessions)
+        await self._run_as_owner(lambda session: session.write(offset, data), self._tenure)
 
     async def discard(self, offset: int, length: int) -> None:
-        await self._mutate(lambda session: session.discard(offset, length), self._read_only_sessions)
+        await self._run_as_owner(lambda session: session.discard(offset, length), self._tenure)
 
     async def flush(self) -> None:
         if self._final_error is not None:
             raise self._final_error
 
     async def refresh(self) -> int:
-        return await self._query(lambda session: session.refresh())
+        return await self._run_in_any_session(lambda session: session.refresh())
 
     def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
+        """Queue a read in the session's next batch, which `submit` sends. If this returns False, use `read`."""
         ended = partial(self._on_batched_result, partial(self.read, offset, length), done)
         return self._session is not None and self._session.start_read(offset, length, ended)
 
     def start_write(self, offset: int, data: Buffer, done: CompletionCallback) -> bool:
-        repeat = partial(self._mutate, lambda session: session.write(offset, data), self._read_only_sessions)
-        ended = partial(self._on_batched_result, repeat, done)
+        retry = partial(self._run_as_owner, lambda session: session.write(offset, data), self._tenure)
+        ended = partial(self._on_batched_result, retry, done)
         return self._session is not None and self._session.start_write(offset, data, ended)
 
     def submit(self) -> None:
@@ -194,18 +195,18 @@ class SharedVolume:
 
     def _on_batched_result(
         self,
-        repeat: Callable[[], Awaitable[Buffer | None]],
+        retry: Callable[[], Awaitable[Buffer | None]],
         done: CompletionCallback,
         result: Buffer,
         error: BaseException | None,
     ) -> None:
-        """Pass on the result of a batched request, or run `repeat` if the end of an epoch has interrupted it."""
+        """Pass on the result of a batched request, or run `retry` if the end of an epoch has interrupted it."""
         if isinstance(error, Fenced):
-            self._tasks.spawn(_complete(repeat, done))
+            self._tasks.spawn(_complete(retry, done))
         else:
             done(result, error)
 
-    async def _query(self, request: Callable[[BlockVolume], Awaitable[T]]) -> T:
+    async def _run_in_any_session(self, request: Callable[[BlockVolume], Awaitable[T]]) -> T:
         """Run a request that needs no ownership, repeating it whenever its session ends."""
         while True:
             session = await self.wait_for_session()
@@ -215,12 +216,12 @@ class SharedVolume:
                 if not session.fenced:
                     raise
 
-    async def _mutate(self, request: Callable[[BlockVolume], Awaitable[None]], read_only_sessions: int) -> None:
-        """Run a write or a discard. `read_only_sessions` is the value of that counter when the request arrived."""
+    async def _run_as_owner(self, request: Callable[[BlockVolume], Awaitable[None]], tenure: int) -> None:
+        """Run a write or a discard. `tenure` is the value that `_tenure` had when the request arrived."""
         while True:
             session = await self.wait_for_session()
             # A write must not outlive the ownership under which it was issued, even if the node is the owner again.
-            if self._is_explicit and not self._owned_since(session, read_only_sessions):
+            if self._is_explicit and not self._owned_since(session, tenure):
                 raise PermissionDenied(
                     "cannot write to the shared volume: this node does not own it",
                     where=self.path,
@@ -239,9 +240,9 @@ class SharedVolume:
 
     # ---- Ownership
 
-    def _owned_since(self, session: BlockVolume, read_only_sessions: int) -> bool:
-        """Return whether this node has been the owner ever since that many read-only sessions had been opened."""
-        return not session.read_only and read_only_sessions == self._read_only_sessions
+    def _owned_since(self, session: BlockVolume, tenure: int) -> bool:
+        """Return whether this node has been the owner ever since `_tenure` had the value `tenure`."""
+        return not session.read_only and tenure == self._tenure
 
     async def acquire(self, timeout: float) -> None:
         """Make this node the owner, and return when no write of the previous owner can be applied any more.
@@ -273,11 +274,12 @@ class SharedVolume:
     async def _take_turn(self, session: BlockVolume) -> None:
         """Wait for the end of the owner's turn, then ask for ownership. Do nothing if `session` has ended by then."""
         async with self._acquiring:
-            # The owner's turn is counted from when this node opened its session in the owner's epoch. A volume without
-            # an owner can be taken at once. Another write may have ended the session while this one waited for the
-            # lock.
-            if not session.fenced and holder_messages.is_held(self._volume):
-                await asyncio.sleep(max(0.0, self._opened_at + MIN_TURN_SECONDS - self._cluster.clock.monotonic()))
+            # Another write may have ended the session while this one waited for the lock.
+            has_owner = holder_messages.is_held(self._volume)
+            if not session.fenced and has_owner:
+                # The owner's turn is counted from when this node opened its session in the owner's epoch.
+                turn_ends_at = self._session_opened_at + MIN_TURN_SECONDS
+                await asyncio.sleep(max(0.0, turn_ends_at - self._cluster.clock.monotonic()))
             if not session.fenced:
                 await self._request_ownership(session)
 
@@ -318,6 +320,7 @@ class SharedVolume:
         raise self._final_error
 
     async def _follow_epochs(self) -> None:
+        """Open one session after another until the attachment ends, and then report the volume as fenced."""
         await repeat("shared volume", self._serve_epoch, subject=self.path, interval=0, log=_log)
         for callback in self._fence_callbacks:
             callback()
@@ -327,23 +330,28 @@ class SharedVolume:
         session = await self._open_session()
         if session is None:
             raise StopRepeating
-        # `is_owner` still describes the previous session, so this is true if an owner has become a reader or vice
-        # versa.
-        if self.is_owner == session.read_only:
-            _log.info("ownership of a shared volume changed", volume=self.path, is_owner=not session.read_only)
-        if self._session is not None:
-            session.throttled_seconds = self._session.throttled_seconds
-            self._tasks.spawn(self._session.close(grace=0.0))
-        self._session = session
-        self._opened_at = self._cluster.clock.monotonic()
-        self._stall_reason = None
-        self._read_only_sessions += session.read_only
-        self._session_changed.set()
+        self._switch_to(session)
         ended = asyncio.Event()
         session.on_fenced(ended.set)
         # An epoch may last indefinitely, so this wait must not count as a stuck background task.
         with idle():
             await ended.wait()
+
+    def _switch_to(self, session: BlockVolume) -> None:
+        """Make `session` the current one, close the previous one, and wake the requests that wait for a session."""
+        was_owner = self.is_owner
+        is_owner = not session.read_only
+        if is_owner != was_owner:
+            _log.info("ownership of a shared volume changed", volume=self.path, is_owner=is_owner)
+        if self._session is not None:
+            session.throttled_seconds = self._session.throttled_seconds
+            self._tasks.spawn(self._session.close(grace=0.0))
+        self._session = session
+        self._session_opened_at = self._cluster.clock.monotonic()
+        self._stall_reason = None
+        if session.read_only:
+            self._tenure += 1
+        self._session_changed.set()
 
     async def _open_session(self) -> BlockVolume | None:
         """Open a session in the current epoch, with retries. Return None if the attachment has ended."""

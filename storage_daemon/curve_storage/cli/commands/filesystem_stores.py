@@ -125,8 +125,10 @@ def drain(
             while (phase := (await admin.load()).entries[store_id].phase) is not StorePhase.REMOVED and wait:
                 if phase is StorePhase.OPEN:
                     raise Aborted(f"the drain of store {store_id} was cancelled", where=name)
-                if shown != (shown := await _describe(admin, admin.stores.table, store_id)):
-                    say(shown, err=True)
+                progress = await _describe(admin, admin.stores.table, store_id)
+                if progress != shown:
+                    say(progress, err=True)
+                    shown = progress
                 await asyncio.sleep(_POLL_SECONDS)
             return phase
 

@@ -101,7 +101,7 @@ def import_(
 
     Files whose objects no longer exist are listed, and the exit status is then 8.
     """
-    from curve_storage.fs.admin import dump as dumps
+    from curve_storage.fs.admin import dump_importer
 
     if objects and objects_of:
         raise InvalidArgument("--objects-of and --objects cannot be used together", todo="Specify only one of them")
@@ -115,11 +115,15 @@ def import_(
                 sources = [stores.client(store_id) for store_id in stores.table.active]
             for each in objects or ():
                 location, _, prefix = each.rstrip("/").rpartition("/")
-                # For a directory just below the root, the split leaves an empty location, which stands for "/".
-                sources.append(open_store(location or "/" * each.startswith("/"), prefix, options(each)))
+                if not location and each.startswith("/"):
+                    # The directory is directly below the root.
+                    location = "/"
+                sources.append(open_store(location, prefix, options(each)))
             given = options(store)
             with stored_options_only():
-                return await dumps.restore(cluster, name, file, sources=sources, store=store, options=given, pool=pool)
+                return await dump_importer.restore(
+                    cluster, name, file, sources=sources, store=store, options=given, pool=pool
+                )
 
     def options(location: str) -> dict[str, str]:
         return store_options(location, endpoint, region, ca_file, s3_option)
@@ -135,9 +139,9 @@ def import_(
 
 def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
     """Recreate the marker object that identifies a file system in its object store, after verifying the data."""
-    from curve_storage.fs.admin import fsck as checking
+    from curve_storage.fs.admin import marker_repair
 
-    repaired = run_on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
+    repaired = run_on_cluster(config, lambda cluster: marker_repair.repair_marker(cluster, name))
     say(f"the marker of {name} {'was restored' if repaired else 'is intact'}")
 
 

@@ -125,9 +125,12 @@ def _merge_local_pools(pools: list[dict[str, Any]]) -> list[dict[str, Any]]:
         groups.setdefault(split_pool_name(pool["name"])[0], []).append(pool)
     rows = []
     for name, group in groups.items():
+        if len(group) == 1:
+            rows.append(group[0])
+            continue
         keys = "copysets", "copysets_healthy", "capacity", "allocated", "used"
         sums = {key: sum(each[key] for each in group) for key in keys}
-        rows.append({**group[0], **sums, "name": f"{name} ({len(group)} nodes)", "id": "-"} if group[1:] else group[0])
+        rows.append({**group[0], **sums, "name": f"{name} ({len(group)} nodes)", "id": "-"})
     return rows
 
 

@@ -43,9 +43,8 @@ class Checkpointer:
         self._task: asyncio.Task[None] | None = None
         self._slow: asyncio.Task[None] | None = None
         self._slow_group: Group | None = None
-        self._logged_blocker = -1
-        """The ID of the group last logged as keeping the WAL full (0 if there was none), or -1 while the WAL has space.
-        """
+        self._logged_blocker: int | None = None
+        """The group last logged as keeping the WAL full (0 if there was none), or None while the WAL has space."""
         self._default_policy = CheckpointPolicy(host.config.checkpoint_bytes, host.config.checkpoint_interval)
 
     def tick(self, now: float) -> None:
@@ -94,15 +93,18 @@ class Checkpointer:
         if self._relocation.due:
             await self._relocation.run()
             freed = self.release() or freed
-        # Exceeding the WAL's size limit is the last resort, so first rule out that space is on its way: a segment has
-        # been released, is being erased or is ready, or a relocation is about to release one. A batch in flight
-        # (`syncing`) also counts: once it is durable its entries may be applied, and a checkpoint can then free space.
-        space_expected = freed or self._segments.recycling or self._host.syncing or wal.pool.free or wal.relocating
-        space_expected = space_expected or self._slow_checkpoint_will_free_space()
-        if wal.stalled and not space_expected and wal.pool.files >= wal.pool.limit:
+        is_at_limit = wal.stalled and wal.pool.files >= wal.pool.limit
+        if is_at_limit and not freed and not self._is_space_expected():
             # The WAL is full of uncommitted entries. Exceed the limit, so that they can be relocated, or so that a vote
             # or a truncation that resolves them can be written.
             await self._relocation.run(beyond_limit=True)
+
+    def _is_space_expected(self) -> bool:
+        """Return whether the WAL may get space without exceeding its size limit, which is the last resort."""
+        wal = self._host.engine.log
+        is_segment_coming = bool(self._segments.recycling or wal.pool.free or wal.relocating)
+        # Once the batch being written is durable, its entries may be applied, and a checkpoint can then free space.
+        return is_segment_coming or self._host.syncing or self._slow_checkpoint_will_free_space()
 
     async def _run_slow(self, group: Group) -> None:
         await self.checkpoint(group)
@@ -162,11 +164,11 @@ class Checkpointer:
         metrics = self._host.metrics
         stalled = engine.log.stalled
         if not stalled:
-            if self._logged_blocker >= 0:
+            if self._logged_blocker is not None:
                 log.info("the write-ahead log has free space again; writes resume")
                 metrics.stalled.set(0)
                 metrics.blocking_group.set(0)
-                self._logged_blocker = -1
+                self._logged_blocker = None
             return
         blockers = engine.log.groups_needing_oldest_segment()
         blocker = blockers[0] if blockers else 0

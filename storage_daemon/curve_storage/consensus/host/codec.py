@@ -162,7 +162,7 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
     messages: list[Message] = []
     length = len(payload)
     # In a large frame, copy each payload that is below 16 KiB or an eighth of the frame.
-    copy_below = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
+    copy_below = max(_SMALL_ENTRY, length // 8) if length > _LARGE_FRAME else 0
     try:
         batch: _BatchFields = _unpack_batch(meta)
         _, _, count, source, destination, _ = batch
@@ -171,15 +171,15 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
         taken = 0
         for _ in range(count):
             fields: _MessageFields = _unpack_message(meta, offset)
-            kind, reject, _, entries, group, term, index, log_term, commit, stamp, hint = fields
+            kind, reject, _, entry_count, group, term, index, log_term, commit, stamp, hint = fields
             offset += _MESSAGE_SIZE
             message = Message(
                 kind, group, source, destination, term, index, log_term, commit, stamp, bool(reject), hint
             )
-            if entries:
+            if entry_count:
                 decoded: list[LogEntry] = []
                 known = True
-                for entry_index in range(index + 1, index + entries + 1):
+                for entry_index in range(index + 1, index + entry_count + 1):
                     entry: _EntryFields = _unpack_entry(meta, offset)
                     entry_term, size, crc, header_size, entry_kind = entry
                     offset += _ENTRY_SIZE

@@ -20,7 +20,7 @@ class DiskWatchdog:
     def __init__(self, monotonic: Callable[[], float], stalled: Callable[[], bool]) -> None:
         self._monotonic = monotonic
         self._stalled = stalled
-        self._batch = False
+        self._is_writing_batch = False
         self._batch_began = 0.0
         self._writes: list[float] = []
         """Start times of the small writes in progress, oldest first."""
@@ -28,11 +28,11 @@ class DiskWatchdog:
         """Start times of the background disk operations in progress, such as checkpoints, oldest first."""
 
     def on_batch_start(self) -> None:
-        self._batch = True
+        self._is_writing_batch = True
         self._batch_began = self._monotonic()
 
     def on_batch_end(self) -> None:
-        self._batch = False
+        self._is_writing_batch = False
 
     async def track_write(self, work: Awaitable[Any]) -> Any:
         """Await a small write outside the WAL. Such writes reveal a hung disk even while the WAL is idle."""
@@ -56,10 +56,10 @@ class DiskWatchdog:
     def longest_wait_seconds(self, now: float) -> float:
         """Return for how many seconds the oldest unfinished disk operation has been running, or 0 if there is none.
 
-        Attempts that fail for lack of space are timed separately.
+        Each operation is timed from its own start, so attempts that keep failing for lack of space do not add up.
         """
         since = self._writes[0] if self._writes else now
-        if self._batch:
+        if self._is_writing_batch:
             since = min(since, self._batch_began)
         elif self._maintenance and self._stalled():
             # Maintenance counts only from the start of the last batch, because writes did not wait for it before.

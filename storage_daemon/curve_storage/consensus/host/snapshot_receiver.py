@@ -13,6 +13,7 @@ machine's *sink*, whose `held` describes the data that the replica already has a
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -89,10 +90,10 @@ class SnapshotReceiver:
         commit = msgspec.msgpack.decode(request.meta, type=SnapshotCommit)
         self._host.spawn(self._reply(request, self._commit(commit)), "snapshot-commit")
 
-    async def _reply(self, request: Request, work: object) -> None:
+    async def _reply(self, request: Request, work: Awaitable[object]) -> None:
         """Await the coroutine `work`, and answer the request with its result or its error."""
         try:
-            reply = await work  # type: ignore[misc]
+            reply = await work
         except CurveError as error:
             request.fail(error)
         except asyncio.CancelledError:

@@ -5,8 +5,8 @@ Each group has a *core*, the `Raft` object, which performs no I/O and returns it
 sorts the output of the dirty groups into one WAL batch and one message list per peer, and applies committed entries.
 The host sends the messages, writes the batch, and calls `batch_done`.
 
-Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once. A proposal
-waits in `Group.queue` until a flush appends it to the log, and then in `Group.pending` until its entry is applied.
+Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once (see
+`requests`). The WAL has tokens of its own, which it passes back to `batch_done` when their records are durable.
 
 A *checkpoint* makes the state machine durable up to an index, so that the WAL may discard the entries up to there. An
 *external* entry is one whose payload the state machine has stored itself, so it is applied with an empty one. An idle
@@ -25,7 +25,6 @@ In the last two, the core's `hold_apply` flag keeps it from handing out committe
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -33,8 +32,15 @@ from curve_storage.consensus.api import Buffer, GroupStatus, Membership, Role, S
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.entry import COMMAND, LogEntry, check_known
 from curve_storage.consensus.multiraft.disk_stall import DiskStall
-from curve_storage.consensus.multiraft.group import EngineListener, Group, LoggedProposal, Proposal
+from curve_storage.consensus.multiraft.group import EngineListener, Group, Proposal
 from curve_storage.consensus.multiraft.replica_start import start_replica
+from curve_storage.consensus.multiraft.requests import (
+    abort_proposals,
+    abort_reads,
+    complete_reads,
+    fail_all,
+    propose_queued,
+)
 from curve_storage.consensus.multiraft.status import status_of
 from curve_storage.consensus.multiraft.version_halt import VersionHalt
 from curve_storage.consensus.payloads import EXTERNAL, PayloadWrite
@@ -297,6 +303,10 @@ class MultiRaftEngine:
     def flush(self, now: float, dispatch: Callable[[], None] | None = None, with_backlog: bool = True) -> bool:
         """Process all Raft groups with pending work until further progress depends on the disk or the network.
 
+        It works in rounds. Each collects the output of the dirty groups, applies a limited number of their committed
+        entries, and tells their cores, which makes them dirty again. Entries that a group still has left after the
+        second round are its *backlog*, and wait for a later flush, so that the event loop's other work is not starved.
+
         Args:
             now: The monotonic time in seconds.
             dispatch: Called when messages and WAL records are ready, before any entry is applied. The other members are
@@ -364,8 +374,7 @@ class MultiRaftEngine:
             self.mark_corrupt(group, error)
             return
         if raft.log.applicable and not is_first_round:
-            # A round applies a limited number of entries, and more are waiting. Leave them to a later flush, so that
-            # the event loop's other work is not starved.
+            # More committed entries are waiting, but this flush has applied enough.
             self.backlog[group.id] = group
         else:
             self.mark_dirty(group)
@@ -376,7 +385,7 @@ class MultiRaftEngine:
         The caller must apply those entries before it polls the core again.
         """
         if group.queue:
-            self._propose_queued(group, raft, now)
+            propose_queued(group, raft, self._listener, now)
         while (ready := raft.ready()) is not None:
             # An external entry that was read back from the WAL lacks its payload. The listener keeps the messages that
             # must wait until it has loaded the payload, and sends them itself.
@@ -396,13 +405,8 @@ class MultiRaftEngine:
                 group.membership = ready.membership
                 group.machine.on_membership(ready.membership)
                 self._listener.members_changed(group)
-            for number in ready.reads:
-                self._listener.done(group.reads.pop(number), None)
-            for number in ready.failed_reads:
-                self._listener.failed(
-                    group.reads.pop(number),
-                    Aborted("the read was aborted because the Raft leader changed", where=f"group {group.id}"),
-                )
+            if ready.reads or ready.failed_reads:
+                complete_reads(group, ready, self._listener)
             for need in ready.snapshots:
                 self._listener.snapshot_needed(group, need.member_id)
             if ready.committed:
@@ -413,19 +417,22 @@ class MultiRaftEngine:
         """Append a Raft core's new state and entries to the WAL, leaving out the payloads that its machine stores."""
         hard = ready.hard_state
         entries = ready.entries
-        # The entries from `start` on have not been saved yet. They are saved in runs between external ones. The term
-        # and vote (`hard`) go before the first run. Only the last call has a token, so `batch_done` notifies the core
-        # when the whole `Ready` is durable.
+        # An external entry needs a call of its own. With A, B and D ordinary and C external, the calls are
+        # save(term and vote, A, B), save_external(C) and save(D). Only the last has a WAL token, so the core is
+        # notified when the whole `Ready` is durable. `start` is the first entry that has not been saved yet.
         start = 0
         for position, entry in enumerate(entries):
-            if entry.size >= group.min_external_bytes and (write := self._place(group, raft, entry)) is not None:
+            if (
+                entry.size >= group.min_external_bytes
+                and (write := self._place_payload(group, raft, entry)) is not None
+            ):
                 self.log.save(group.log, hard, entries[start:position], None)
                 self.log.save_external(group.log, entry, write)
                 hard = None
                 start = position + 1
         self.log.save(group.log, hard, entries[start:] if start else entries, (group, ready.number))
 
-    def _place(self, group: Group, raft: Raft, entry: LogEntry) -> PayloadWrite | None:
+    def _place_payload(self, group: Group, raft: Raft, entry: LogEntry) -> PayloadWrite | None:
         """Reserve a place outside the WAL for an entry's payload, or return None if it must stay in the WAL.
 
         This saves writing a large payload twice. The entry may never be committed, so the store accepts it only if
@@ -433,38 +440,15 @@ class MultiRaftEngine:
         """
         log = raft.log
         store = group.payloads
-        first = log.applied + 1
+        first_unapplied = log.applied + 1
         if store is None or entry.kind != COMMAND or group.installing:
             return None
         # The store must check that no unapplied entry before this one can overwrite the payload's place, so they must
         # all be in memory. `log.entries` holds the entries from the index `log.offset` on.
-        if first < log.offset or entry.index - first > _MAX_UNAPPLIED_ENTRIES:
+        if first_unapplied < log.offset or entry.index - first_unapplied > _MAX_UNAPPLIED_ENTRIES:
             return None
-        return store.place(entry, log.entries[first - log.offset : entry.index - log.offset])
-
-    def _propose_queued(self, group: Group, raft: Raft, now: float) -> None:
-        """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
-        queue = group.take_proposals(raft)
-        if not queue:
-            # They wait for a commit, after which the group is flushed again.
-            return
-        try:
-            index = raft.propose([(proposal.header, proposal.payload) for proposal in queue], now)
-        except NotLeader as error:
-            if group.overwrite_gate is not None:
-                group.overwrite_gate.withdraw(raft.log.last + 1)
-            for proposal in queue:
-                self._listener.failed(
-                    proposal.token,
-                    NotLeader(
-                        error.what, leader=error.leader, where=error.where, todo="Send the request to the leader"
-                    ),
-                )
-            return
-        term = raft.term
-        for proposal in queue:
-            group.pending.append(LoggedProposal(index, term, proposal.token))
-            index += 1
+        unapplied = log.entries[first_unapplied - log.offset : entry.index - log.offset]
+        return store.place(entry, unapplied)
 
     def _apply(self, group: Group, entries: list[LogEntry], now: float) -> None:
         """Apply committed entries to the group's state machine, and complete the proposals that they decide."""
@@ -512,35 +496,16 @@ class MultiRaftEngine:
     def close(self, error: CurveError) -> None:
         """Fail all pending proposals and reads with `error`. Nothing may be proposed afterwards."""
         for group in self.groups.values():
-            tokens = [logged.token for logged in group.pending]
-            tokens += [proposal.token for proposal in group.queue]
-            tokens += group.reads.values()
-            group.pending.clear()
-            group.queue.clear()
-            group.reads.clear()
-            for token in tokens:
-                self._listener.failed(token, type(error)(error.what, where=error.where, todo=error.todo))
+            fail_all(group, self._listener, error)
 
     def _abort(self, group: Group, reason: str) -> None:
-        """Fail the group's pending requests: with Aborted if they may have taken effect, otherwise with NotLeader."""
-        where = f"group {group.id}"
-        pending = group.pending
-        group.pending = deque()
-        for logged in pending:
-            self._listener.failed(logged.token, Aborted(reason, where=where, todo="Retry the request"))
-        queue = group.queue
-        group.queue = []
-        for proposal in queue:
-            self._listener.failed(proposal.token, NotLeader(reason, where=where, todo="Send the request to the leader"))
-        reads = group.reads
-        group.reads = {}
-        if group.raft is not None and self._is_running(group):
-            # The Raft core is still running, and fails these reads when it stops leading. `_collect` then needs their
-            # tokens.
-            group.reads = reads
-            return
-        for token in reads.values():
-            self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
+        """Fail the requests of a replica that has lost its leadership, or is halted, damaged or removed."""
+        abort_proposals(group, self._listener, reason)
+        # A core that is still running fails its reads itself when it stops leading.
+        if group.raft is None or not self._is_running(group):
+            abort_reads(group, self._listener, reason)
+
+    # --- the WAL ---------------------------------------------------------------------------------------------------
 
     def take_batch(self) -> WalBatch | None:
         self._disk_stall.writing = batch = self.log.take_batch()

@@ -153,14 +153,19 @@ class Raft:
         self.clock.advance(now)
         if self.role is Role.LEADER:
             self._on_heartbeat_timer()
-        elif not self.voter or self.disk_hangs or self.out.saving or self.follower.in_former_lease:
-            # Do not campaign yet. This member's own vote must be durable before it counts, which cannot happen while
-            # the disk is stalled or still writing the previous term and vote (`saving`). The vote would also break a
-            # longer lease that this member granted before it was restarted.
-            self._reset_election_timer()
-        else:
+        elif self._may_campaign_now():
             self.campaign()
+        else:
+            self._reset_election_timer()
         return True
+
+    def _may_campaign_now(self) -> bool:
+        """Return whether this member starts an election when its election timer expires."""
+        # Its vote for itself counts only once it is durable, so the disk must not be stalled, or still be writing the
+        # previous term and vote.
+        can_persist_vote = not self.disk_hangs and not self.out.saving
+        # That vote would also break a longer lease that this member granted before it was restarted.
+        return self.voter and can_persist_vote and not self.follower.in_former_lease
 
     def _on_process_pause(self, now: float) -> None:
         """Handle a pause of the process, during which a new leader may have been elected and messages went unread."""
@@ -230,12 +235,7 @@ class Raft:
         elif kind in (PREVOTE_REPLY, VOTE_REPLY):
             self._on_vote_reply(message)
         elif kind == TIMEOUT_NOW:
-            if self.leader == message.src and self.follower.is_transfer_current(message):
-                if self.disk_hangs:
-                    # Decline explicitly, so that the leader need not wait for the transfer to time out.
-                    self.out.send(VOTE_REPLY, message.src, reject=True)
-                else:
-                    self.campaign(forced=message.stamp)
+            self._on_timeout_now(message)
         elif kind == RESIGN and message.src == self.leader:
             self.leader_lost(clock.now, dead=True)
 
@@ -255,7 +255,7 @@ class Raft:
             return True
         if kind in FROM_LEADER:
             # The sender is a stale leader. The reply carries our newer term, which makes it step down.
-            self.out.reply(message, APPEND_REPLY, 0, self.log.last, True)
+            self.out.reply(message, APPEND_REPLY, index=0, last=self.log.last, reject=True)
         elif kind == PREVOTE:
             # The request is rejected with our term, from which a lagging candidate learns that its own is outdated.
             self.election.handle_prevote_request(message, self.in_lease())
@@ -286,6 +286,16 @@ class Raft:
         if progress is not None and self.hibernation.record_reply(message, progress) and self.leadership.idle:
             self._hibernate()
 
+    def _on_timeout_now(self, message: Message) -> None:
+        """Handle the leader's request to take over, unless that leader or its transfer is obsolete."""
+        if self.leader != message.src or not self.follower.is_transfer_current(message):
+            return
+        if self.disk_hangs:
+            # Decline explicitly, so that the leader need not wait for the transfer to time out.
+            self.out.send(VOTE_REPLY, message.src, reject=True)
+        else:
+            self.campaign(transfer_deadline=message.transfer_deadline)
+
     def _on_vote(self, message: Message) -> None:
         vote = self.out.vote
         # A member repeats the vote that it has given, and gives a new one only while it knows no leader in this term.
@@ -309,7 +319,7 @@ class Raft:
         if message.reject:
             asking_role = Role.PRE_CANDIDATE if is_prevote else Role.CANDIDATE
             if self.role is Role.LEADER:
-                # This is how the target of a leadership transfer declines it (see TIMEOUT_NOW in `step`).
+                # This is how the target of a leadership transfer declines it (see `_on_timeout_now`).
                 self.leadership.on_vote_rejected(voter)
             elif self.role is asking_role and election.record_rejection(voter):
                 # So many voters have refused that this member cannot win.
@@ -326,11 +336,11 @@ class Raft:
 
     # --- roles -----------------------------------------------------------------------------------------------------
 
-    def campaign(self, *, forced: int = 0) -> None:
+    def campaign(self, *, transfer_deadline: int = 0) -> None:
         """Start an election with a pre-vote (Raft dissertation §9.6).
 
-        For a leadership transfer, `forced` is the timestamp from the old leader's TIMEOUT_NOW message, and the pre-vote
-        is skipped. Otherwise it is 0.
+        For a leadership transfer, `transfer_deadline` is that of the old leader's TIMEOUT_NOW message, and the
+        pre-vote is skipped. Otherwise it is 0.
         """
         if not self.election.may_campaign():
             # This member's removal may have been committed in the meantime.
@@ -338,8 +348,8 @@ class Raft:
             return
         self.hibernating = False
         self.leader = 0
-        self.election.forced = forced
-        if forced:
+        self.election.transfer_deadline = transfer_deadline
+        if transfer_deadline:
             self._become_candidate()
             return
         self.role = Role.PRE_CANDIDATE
@@ -464,8 +474,8 @@ class Raft:
         # After a long gap since the last tick, the process may have been paused, and `tick` must handle that first.
         if self.role is not Role.LEADER or self.hibernating or now - self.last_tick > pause:
             return False
-        # The second argument is the end of the lease if this is the only voter, which has no replies to renew it.
-        return self.leadership.may_read(now, self.last_tick + pause)
+        # A sole voter has no replies that renew its lease, so its ticks do.
+        return self.leadership.may_read(now, single_voter_expiry=self.last_tick + pause)
 
     def change_members(self, voters: tuple[int, ...], now: float) -> None:
         """Start changing the group to exactly these voters. Raises NotLeader, FailedPrecondition or InvalidArgument."""
@@ -527,9 +537,9 @@ class Raft:
         """Record that the entries, term and vote of every `Ready` batch up to `number` are now durable on disk."""
         if self.log.persist(number):
             self.leadership.commit_due = True
-        saved = self.out.saving and self.out.persisted(number)
+        has_saved_vote = self.out.saving and self.out.persisted(number)
         # A candidate's vote for itself counts only once it is durable.
-        if saved and self.role is Role.CANDIDATE and self.election.record_vote(self.member_id):
+        if has_saved_vote and self.role is Role.CANDIDATE and self.election.record_vote(self.member_id):
             self._become_leader()
         if self.follower.ack_due and self.leader:
             self.follower.acknowledge(self.leader)
@@ -546,10 +556,10 @@ class Raft:
         if log.trim_due:
             # Drop applied, durable entries from memory. While its memory allows, a leader keeps those that a follower
             # still lacks.
-            keep = index if index < log.persisted else log.persisted
+            drop_up_to = index if index < log.persisted else log.persisted
             if self.role is Role.LEADER and log.bytes <= self.config.window_bytes:
-                keep = self.leadership.replication.trimmable(keep)
-            log.trim(keep)
+                drop_up_to = self.leadership.replication.trimmable(drop_up_to)
+            log.trim(drop_up_to)
 
     def compact(self, index: int) -> None:
         """Record that the write-ahead log has discarded the entries up to `index`, all of which are applied."""

@@ -28,7 +28,7 @@ class Election:
     The methods that set the election timer return its new deadline.
     """
 
-    __slots__ = ("clock", "config", "due", "forced", "granted", "log", "out", "prevotes", "refused", "rng")
+    __slots__ = ("clock", "config", "due", "granted", "log", "out", "prevotes", "refused", "rng", "transfer_deadline")
 
     def __init__(self, config: RaftConfig, rng: random.Random, clock: RaftClock, log: RaftLog, out: Outbox) -> None:
         self.config = config
@@ -47,7 +47,7 @@ class Election:
         """
         self.refused: set[int] = set()
         """The members that refused the latest request for votes or pre-votes."""
-        self.forced = 0
+        self.transfer_deadline = 0
         """During a leadership transfer, its deadline in the old leader's nanoseconds; otherwise 0.
 
         Vote requests that carry it are granted even during the old leader's lease.
@@ -126,7 +126,6 @@ class Election:
         log = self.log
         out = self.out
         term = out.term + 1 if kind == PREVOTE else out.term
-        forced = self.forced
         if kind == PREVOTE:
             self.prevotes = {out.member_id}
         else:
@@ -137,21 +136,10 @@ class Election:
         # once.
         for member_id in dict.fromkeys((*log.membership.voters, *log.membership.outgoing)):
             if member_id != out.member_id:
-                # In a vote request, `stamp` and `reject` mark a leadership transfer; see `Message`.
-                out.post(
-                    Message(
-                        kind,
-                        out.group,
-                        out.member_id,
-                        member_id,
-                        term,
-                        log.last,
-                        log.last_term,
-                        log.commit,
-                        forced,
-                        bool(forced),
-                    )
-                )
+                out.send_vote_request(
+                    kind, member_id, term=term, last=log.last, last_term=log.last_term, commit=log.commit,
+                    transfer_deadline=self.transfer_deadline,
+                )  # fmt: skip
         return self.due
 
     def record_vote(self, member_id: int) -> bool:

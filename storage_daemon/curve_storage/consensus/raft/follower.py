@@ -10,8 +10,7 @@ reads safe. The only exception is a leadership transfer. TIMEOUT_NOW carries the
 the transfer, and the resulting vote requests repeat it. A voter that has received a later stamp from the leader treats
 them like any other request.
 
-Replies are built by `Outbox.reply(request, kind, index, last, reject, hint)`. Unless an append is rejected, `index` is
-the acknowledged index, `min(verified, log.persisted)`, and `hint` is the duration of the lease that this member grants.
+Every reply, unless it rejects an append, acknowledges the entries up to `min(verified, log.persisted)`.
 `log.base` is the last entry that this member has discarded, and `log.persisted` the last one on its disk.
 """
 
@@ -21,7 +20,7 @@ from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.entry import CONFIG, LogEntry
 from curve_storage.consensus.raft.clock import NEVER, RaftClock
 from curve_storage.consensus.raft.log import RaftLog
-from curve_storage.consensus.raft.messages import APPEND_REPLY, HEARTBEAT_REPLY, Message
+from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.raft.outbox import Outbox
 
 
@@ -33,14 +32,14 @@ class Follower:
         "ack_due",
         "clock",
         "contact",
-        "force_from",
-        "former_until",
+        "former_lease_end",
         "leader_stamp",
         "leader_term",
         "lease",
         "lease_ns",
         "log",
         "out",
+        "transfer_votes_from",
         "verified",
     )  # fmt: skip
 
@@ -51,20 +50,18 @@ class Follower:
         self.lease = config.lease
         self.lease_ns = int(config.lease * 1e9)
         """The lease duration in nanoseconds. It is sent to the leader, which may be configured differently."""
-        self.contact = clock.now + max(0.0, config.former_lease - config.lease) if out.term else -NEVER
-        """When the last message from a leader arrived.
-
-        After a restart this is the start time, because an earlier lease may still be running. It is later still if that
-        lease was longer than the current setting. In term 0 there has never been a leader, so it is infinitely long
-        ago.
-        """
-        self.force_from = self.contact + config.lease
+        # This member may have granted a lease just before it restarted, and with a longer duration than the current
+        # one. In term 0, however, there has never been a leader.
+        former_excess = max(0.0, config.former_lease - config.lease)
+        self.contact = clock.now + former_excess if out.term else -NEVER
+        """When the last message from a leader arrived. The lease ends `lease` seconds later."""
+        self.transfer_votes_from = self.contact + config.lease
         """The time from which this member may vote for a leadership transfer's target despite a leader lease.
 
         Right after a restart it may not, because it has forgotten the leader's timestamps that would show an aborted
         transfer.
         """
-        self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
+        self.former_lease_end = self.transfer_votes_from if config.former_lease > config.lease else -NEVER
         """The end of a lease from before a restart, if that (`config.former_lease`) was longer than `config.lease`.
 
         Until then this member does not campaign either. Its election timeout, which normally outlasts the lease, may
@@ -102,28 +99,29 @@ class Follower:
 
         Later messages from a leader do not end that period.
         """
-        return self.clock.now < self.former_until
+        return self.clock.now < self.former_lease_end
 
     def is_transfer_vote(self, message: Message) -> bool:
         """Return whether a vote request overrides the leader lease, because it stems from a live leadership transfer.
 
         A transfer counts as aborted if the leader has sent a message after the transfer's deadline.
         """
-        # In a vote request, `reject` is the flag that marks a leadership transfer.
-        if not message.reject or self.clock.now < self.force_from:
+        if not message.is_for_transfer or self.clock.now < self.transfer_votes_from:
             return False
-        # The target campaigns in the term after that of the leader which asked it to, and `message.stamp` is that
-        # leader's deadline. If this member last heard from an older leader, it has granted the transferring one no
-        # lease. If it has heard from a newer one, the transfer is obsolete.
-        term = message.term - 1
-        return self.leader_term < term or (self.leader_term == term and self.leader_stamp <= message.stamp)
+        # The target campaigns in the term after that of the leader which asked it to.
+        transferring_term = message.term - 1
+        if self.leader_term == transferring_term:
+            return self.leader_stamp <= message.transfer_deadline
+        # If this member last heard from an older leader, it has granted the transferring one no lease. If it has heard
+        # from a newer one, the transfer is obsolete.
+        return self.leader_term < transferring_term
 
     def is_transfer_current(self, message: Message) -> bool:
         """Return whether a leader's request to take over (TIMEOUT_NOW) is still valid.
 
         It is not if the leader has sent a message after the deadline of the leadership transfer.
         """
-        return self.leader_term != message.term or self.leader_stamp <= message.stamp
+        return self.leader_term != message.term or self.leader_stamp <= message.transfer_deadline
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
@@ -140,11 +138,12 @@ class Follower:
         entries = message.entries or []
         if previous < log.base:
             # The entries up to the base are committed, so they match the leader's.
+            last_in_message = previous + len(entries)
             entries = [entry for entry in entries if entry.index > log.base]
-            reaches_base = bool(entries) or previous + len(message.entries or ()) >= log.base
-            if not reaches_base:
+            if not entries and last_in_message < log.base:
                 # The message has nothing to continue from. Only say how far this log is.
-                self.out.reply(message, APPEND_REPLY, min(self.verified, log.persisted), log.last, False, self.lease_ns)
+                durable = min(self.verified, log.persisted)
+                self.out.send_ack(message.src, durable, last=log.last, stamp=message.stamp, lease_ns=self.lease_ns)
                 return
             previous = log.base
         elif log.term(previous) != message.log_term:
@@ -165,7 +164,9 @@ class Follower:
         # If nothing was appended, no write will trigger a reply, so reply now with what is already durable.
         if not new_entries:
             self._acknowledged = min(self.verified, log.persisted)
-            self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.lease_ns)
+            self.out.send_ack(
+                message.src, self._acknowledged, last=log.last, stamp=message.stamp, lease_ns=self.lease_ns
+            )
 
     def _reconcile(self, entries: list[LogEntry]) -> list[LogEntry]:
         """Truncate the log at the first of the leader's entries that conflicts with it. Return those that it lacks."""
@@ -192,24 +193,30 @@ class Follower:
         """Reject an AppendEntries request, and tell the leader the last local entry that could match its log."""
         log = self.log
         # An entry with a later term than the leader's preceding entry cannot match, so skip all of those.
-        hint = min(message.index - 1, log.last)
-        while hint > log.commit:
-            term = log.term(hint)
+        index = min(message.index - 1, log.last)
+        while index > log.commit:
+            term = log.term(index)
             if term is None or term <= message.log_term:
                 break
-            hint -= 1
-        self.out.reply(message, APPEND_REPLY, message.index, log.last, True, hint, log.term(hint) or 0)
+            index -= 1
+        self.out.send_rejection(message, last=log.last, possible_match=index, possible_match_term=log.term(index) or 0)
 
     def on_heartbeat(self, message: Message) -> None:
-        """Advance the commit index and reply, setting `reject` if entries that the leader sent have not arrived."""
+        """Advance the commit index and reply, reporting whether entries that the leader sent have not arrived."""
         log = self.log
         # A heartbeat involves no comparison of the logs. That is safe because the leader limits its `commit` to what
-        # this member has acknowledged. Its `index` is the last entry sent to this member, or 0.
+        # this member has acknowledged.
         commit = min(message.commit, log.last)
         if commit > log.commit:
             log.commit = commit
-        lost = self.verified < message.index
-        self.out.reply(message, HEARTBEAT_REPLY, min(self.verified, log.persisted), log.last, lost, self.lease_ns)
+        last_sent = message.index
+        self.out.send_heartbeat_reply(
+            message,
+            min(self.verified, log.persisted),
+            last=log.last,
+            lacks_entries=self.verified < last_sent,
+            lease_ns=self.lease_ns,
+        )
 
     def acknowledge(self, leader: int) -> None:
         """Acknowledge the entries that have become durable since the last acknowledgement, if any."""
@@ -218,4 +225,4 @@ class Follower:
         if index > self._acknowledged:
             self._acknowledged = index
             self.ack_due = index < self.verified
-            self.out.send(APPEND_REPLY, leader, index, 0, log.last, self.leader_stamp, hint=self.lease_ns)
+            self.out.send_ack(leader, index, last=log.last, stamp=self.leader_stamp, lease_ns=self.lease_ns)

@@ -37,7 +37,9 @@ class Hibernation:
         log = self.log
         self._round = self.clock.stamp()
         for member_id in self.replication.progress:
-            self.out.send(HIBERNATE, member_id, log.last, log.last_term, log.last, self._round)
+            self.out.send(
+                HIBERNATE, member_id, index=log.last, log_term=log.last_term, commit=log.last, stamp=self._round
+            )
 
     def record_reply(self, message: Message, progress: Progress) -> bool:
         """Record a member's reply to the request to suspend heartbeats, and return whether all members have agreed."""
@@ -53,9 +55,13 @@ class Hibernation:
         It agrees if its durable log equals the leader's, all of which is committed.
         """
         log = self.log
-        same = log.last == message.index and log.last_term == message.log_term and log.persisted == message.index
+        is_caught_up = (
+            log.last == message.index and log.last_term == message.log_term and log.persisted == message.index
+        )
         # No heartbeat will follow, so take the commit index from this request.
-        if same and message.index > log.commit:
+        if is_caught_up and message.index > log.commit:
             log.commit = message.index
-        self.out.reply(message, HIBERNATE_REPLY, message.index if same else 0, log.last, not same)
-        return same
+        self.out.reply(
+            message, HIBERNATE_REPLY, message.index if is_caught_up else 0, log.last, reject=not is_caught_up
+        )
+        return is_caught_up

@@ -30,7 +30,7 @@ from curve_storage.consensus.raft.clock import RaftClock
 from curve_storage.consensus.raft.leader_transfer import LeaderTransfer
 from curve_storage.consensus.raft.log import RaftLog
 from curve_storage.consensus.raft.membership import DONE, RUNNING, MembershipChange
-from curve_storage.consensus.raft.messages import APPEND, Message
+from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.raft.outbox import Outbox
 from curve_storage.consensus.raft.progress import SNAPSHOT, Progress
 from curve_storage.consensus.raft.quorum import has_quorum, is_voter
@@ -234,8 +234,8 @@ class Leadership:
         if message.reject:
             self.replication.after_rejection(message, progress)
             return
-        # Unless the append was rejected, `hint` is the duration of the lease that the follower grants. It is reported
-        # because it differs from the leader's while a new configuration is rolled out, and the shorter one applies.
+        # The follower's lease duration differs from the leader's while a new configuration is rolled out, and the
+        # shorter one applies. This is `message.lease_ns`, inlined because it runs for every write.
         progress.lease = message.hint
         if progress.record_ack(message.index):
             self._on_match(message.src)
@@ -245,8 +245,7 @@ class Leadership:
         progress = self.record_reply(message)
         if progress is None:
             return
-        # `reject` only reports missing entries here, so `hint` and `index` are valid in either case.
-        progress.lease = message.hint
+        progress.lease = message.lease_ns
         if progress.record_ack(message.index):
             self._on_match(message.src)
         self.replication.after_heartbeat(message, progress)
@@ -360,4 +359,11 @@ class Leadership:
         """
         log = self.log
         for member_id in self.replication.progress:
-            self.out.send(APPEND, member_id, log.last, log.last_term, log.commit, self.clock.stamp(), False, [])
+            self.out.send_append(
+                member_id,
+                [],
+                previous_index=log.last,
+                previous_term=log.last_term,
+                commit=log.commit,
+                stamp=self.clock.stamp(),
+            )

@@ -10,7 +10,6 @@ from __future__ import annotations
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.raft.clock import NEVER, RaftClock
 from curve_storage.consensus.raft.log import RaftLog
-from curve_storage.consensus.raft.messages import TIMEOUT_NOW
 from curve_storage.consensus.raft.outbox import Outbox
 from curve_storage.consensus.raft.replication import Replication
 
@@ -62,7 +61,9 @@ class LeaderTransfer:
         """Tell the target of a leadership transfer to campaign, once proposals have stopped and it has caught up."""
         progress = self.replication.progress.get(self.to)
         if self.closed and progress is not None and progress.match == self.log.last:
-            self.out.send(TIMEOUT_NOW, self.to, self.log.last, self.log.last_term, stamp=int(self.deadline * 1e9))
+            self.out.send_timeout_now(
+                self.to, last=self.log.last, last_term=self.log.last_term, transfer_deadline=int(self.deadline * 1e9)
+            )
 
     def end(self) -> None:
         self.to = 0

@@ -243,7 +243,8 @@ class RaftLog:
         is why the snapshot is not needed. The result is the longer of the two, as far as it is durable. Reporting only
         the commit index would make a leader whose log starts after it offer the snapshot again and again.
         """
-        return max(min(self.commit, self.persisted), index if self.persisted >= index else 0)
+        durable_commit = min(self.commit, self.persisted)
+        return max(durable_commit, index) if self.persisted >= index else durable_commit
 
     def membership_at(self, index: int) -> Membership:
         """Return the membership that was in effect when `index` was the last entry."""

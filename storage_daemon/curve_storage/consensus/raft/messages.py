@@ -31,18 +31,18 @@ NAMES: Final = {
 
 
 class Message:
-    """A message between two members of a group. The meaning of several fields depends on `kind`.
+    """A message between two members of a group. All kinds share one set of fields, as they do on the wire.
+
+    Where a kind uses a field for another purpose, a property names that purpose, and a method of `Outbox` sets it.
 
     Attributes:
-        index: In APPEND, the index of the entry before `entries`. In vote requests, the candidate's last index. In
-            replies, the acknowledged index.
-        log_term: The term of the entry at `index`, or at `hint` in a rejected append.
+        index: In APPEND, the entry before `entries`. In HEARTBEAT, the last entry sent to the receiver, or 0. In the
+            other requests, the sender's last entry. In replies, the acknowledged entry, but see `missing_index`.
+        log_term: The term of the entry at `index`, but see `possible_match_term`.
         commit: The leader's commit index, limited to what the receiver may use. In replies, the sender's last index.
-        stamp: The leader's send time in nanoseconds, which replies echo. In vote requests, the stamp of the leadership
-            transfer that forces them.
-        reject: In replies, the request was rejected. In vote requests, a leadership transfer forces the vote.
-        hint: In a rejected append, the index to try next. In other replies to the leader, the lease granted in
-            nanoseconds.
+        stamp: The leader's send time in nanoseconds, which replies echo, but see `transfer_deadline`.
+        reject: Whether a reply refuses the request, but see `lacks_entries` and `is_for_transfer`.
+        hint: See `lease_ns` and `possible_match`.
     """
 
     __slots__ = (
@@ -76,6 +76,41 @@ class Message:
         self.reject = reject
         self.hint = hint
         self.entries = entries
+
+    @property
+    def lease_ns(self) -> int:
+        """In a heartbeat reply or an accepting append reply, the nanoseconds for which the sender refuses votes."""
+        return self.hint
+
+    @property
+    def lacks_entries(self) -> bool:
+        """In a heartbeat reply, whether entries that the leader has sent have not arrived."""
+        return self.reject
+
+    @property
+    def missing_index(self) -> int:
+        """In a rejecting append reply, the entry before the appended ones, which the follower lacks."""
+        return self.index
+
+    @property
+    def possible_match(self) -> int:
+        """In a rejecting append reply, the follower's last entry that could match the leader's log."""
+        return self.hint
+
+    @property
+    def possible_match_term(self) -> int:
+        """In a rejecting append reply, the term of the follower's entry at `possible_match`."""
+        return self.log_term
+
+    @property
+    def is_for_transfer(self) -> bool:
+        """In a vote request, whether the leader has asked the candidate to take over."""
+        return self.reject
+
+    @property
+    def transfer_deadline(self) -> int:
+        """In TIMEOUT_NOW and the vote requests that it causes, when the leader aborts the transfer, in nanoseconds."""
+        return self.stamp
 
     def __repr__(self) -> str:
         return (

@@ -33,11 +33,11 @@ class Progress:
         "hibernated",
         "inflight",
         "inflight_bytes",
+        "is_probe_paused",
         "lease",
         "match",
         "next",
         "observed_match",
-        "probing",
         "stamp",
         "state",
     )  # fmt: skip
@@ -51,8 +51,8 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.state = PROBE
-        self.probing = False
-        """In the state PROBE, whether an append is awaiting its reply, so that no other may be sent."""
+        self.is_probe_paused = False
+        """In the state PROBE, whether the next append must wait for a reply or for the next heartbeat."""
         self.stamp = 0
         """The send time of the newest message to which the follower has replied, in nanoseconds on the leader's clock.
         """
@@ -74,7 +74,7 @@ class Progress:
     def record_sent(self, last: int, size: int) -> None:
         if self.state == PROBE:
             # While probing, `next` changes only when the reply arrives.
-            self.probing = True
+            self.is_probe_paused = True
         else:
             self.next = last + 1
             self.inflight.append(SentAppend(last, size))
@@ -91,27 +91,27 @@ class Progress:
         while inflight and inflight[0].last_index <= index:
             self.inflight_bytes -= inflight.popleft().size
         if self.state == PROBE:
-            self.replicate()
+            self.enter_replicate()
         return True
 
-    def replicate(self) -> None:
+    def enter_replicate(self) -> None:
         """Enter the state REPLICATE, and continue after the last matching entry."""
         self.state = REPLICATE
-        self.probing = False
+        self.is_probe_paused = False
         self.next = self.match + 1
         self._clear()
 
-    def probe(self, next_index: int) -> None:
+    def enter_probe(self, next_index: int) -> None:
         """Enter the state PROBE, and try `next_index` next, unless that entry is known to match."""
         self.state = PROBE
-        self.probing = False
+        self.is_probe_paused = False
         self.next = max(next_index, self.match + 1)
         self._clear()
 
-    def snapshot(self) -> None:
+    def enter_snapshot(self) -> None:
         """Enter the state SNAPSHOT."""
         self.state = SNAPSHOT
-        self.probing = False
+        self.is_probe_paused = False
         self._clear()
 
     def _clear(self) -> None:

@@ -7,12 +7,14 @@ Each follower is in one of the states of `progress`: PROBE while the leader look
 agree, REPLICATE while entries are pipelined, and SNAPSHOT if the entries that it needs have been discarded.
 
 A follower's `match` is the last entry that it is known to share durably with the leader, and `next` is the next to
-send. A *probe* is an append that tests whether the follower has the entry `next - 1`, and `probing` is set while one
-awaits its reply. `log.base` is the last entry that the leader has discarded, so the log suffices once `match` reaches
-it.
+send. A *probe* is an append that tests whether the follower has the entry `next - 1`. Only one is sent at a time.
+`log.base` is the last entry that the leader has discarded, so the log suffices once `match` reaches it.
 
-Before an accepting reply reaches the `after_` methods, the caller has passed its index to `Progress.record_ack`, which
-raises `match` and thereby ends the state PROBE.
+For example, a new leader has 10 entries, and a follower only the first 7. The follower rejects the probe at 10, and
+names 7 as a possible match. It accepts the probe at 7, which brings the entries 8 to 10. The state is then REPLICATE.
+
+Before an accepting reply reaches the `after_` methods, the caller has passed its index to `Progress.record_ack`. If
+that has raised `match`, it has also ended the state PROBE.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.raft.clock import RaftClock
 from curve_storage.consensus.raft.log import RaftLog
-from curve_storage.consensus.raft.messages import APPEND, HEARTBEAT, Message, SnapshotRequest
+from curve_storage.consensus.raft.messages import Message, SnapshotRequest
 from curve_storage.consensus.raft.outbox import Outbox
 from curve_storage.consensus.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from curve_storage.consensus.raft.quorum import quorum_value
@@ -90,13 +92,13 @@ class Replication:
                     or len(progress.inflight) >= config.max_inflight_messages
                 ):
                     return
-            elif progress.probing or progress.state == SNAPSHOT:
+            elif progress.is_probe_paused or progress.state == SNAPSHOT:
                 return
             previous = progress.next - 1
             term = log.term(previous)
             if term is None:
                 # The entry before the next one to send has been discarded.
-                progress.snapshot()
+                progress.enter_snapshot()
                 self.snapshots.append(SnapshotRequest(member_id))
                 return
             entries: list[LogEntry] = []
@@ -105,22 +107,25 @@ class Replication:
             last = previous + len(entries)
             # An append shows that the logs match only up to its last entry, so it must not commit anything beyond.
             commit = log.commit if log.commit < last else last
-            self.out.send(APPEND, member_id, previous, term, commit, self.clock.stamp(), False, entries)
+            self.out.send_append(
+                member_id, entries, previous_index=previous, previous_term=term, commit=commit, stamp=self.clock.stamp()
+            )
             progress.record_sent(last, entries[0].size if len(entries) == 1 else sum([entry.size for entry in entries]))
 
     def send_heartbeat(self, member_id: int, progress: Progress) -> None:
         """Send a heartbeat that carries the last index sent, so that a member can report entries that it is missing."""
-        # In the other states, `next` does not tell what was sent. The commit index is limited to `match`, because the
-        # follower adopts it without comparing logs, and its later entries may differ from ours.
-        index = progress.next - 1 if progress.state == REPLICATE else 0
-        self.out.send(HEARTBEAT, member_id, index, 0, min(self.log.commit, progress.match), self.clock.stamp())
+        # In the other states, `next` does not tell what was sent.
+        last_sent = progress.next - 1 if progress.state == REPLICATE else 0
+        # The follower adopts the commit index without comparing logs, and its entries after `match` may differ.
+        commit = min(self.log.commit, progress.match)
+        self.out.send_heartbeat(member_id, last_sent=last_sent, commit=commit, stamp=self.clock.stamp())
 
     def send_heartbeats(self) -> None:
         """Send a heartbeat to every member, and probe those again whose match index is unknown."""
         for member_id, progress in self.progress.items():
             self.send_heartbeat(member_id, progress)
             if progress.state != REPLICATE:
-                progress.probing = False
+                progress.is_probe_paused = False
                 self.replicate(member_id, progress)
 
     # --- replies -----------------------------------------------------------------------------------------------------
@@ -129,54 +134,53 @@ class Replication:
         """Continue replicating to a member that has accepted an append."""
         # The probe has succeeded without raising `match`, so `record_ack` has not ended the state PROBE.
         if progress.state == PROBE and message.index == progress.next - 1:
-            progress.replicate()
-        # A late reply shows that the member has everything that was discarded. The log suffices, so return to the state
-        # REPLICATE. (`Progress.replicate` only changes the state, whereas `self.replicate` sends.)
+            progress.enter_replicate()
+        # A late reply shows that the member has everything that was discarded, so it needs no snapshot after all.
         if progress.state == SNAPSHOT and progress.match >= self.log.base:
-            progress.replicate()
+            progress.enter_replicate()
         if progress.match < self.log.last:
             self.replicate(message.src, progress)
 
     def after_rejection(self, message: Message, progress: Progress) -> None:
-        """Step back in the log after a follower has rejected an append, to find the last entry on which both agree.
-
-        The reply's `index` is that of the entry before the rejected ones, which the follower lacks. Its `hint` and
-        `log_term` are the index and term of the follower's last entry that could match.
-        """
+        """Step back in the log after a follower has rejected an append, to find the last entry on which both agree."""
+        missing = message.missing_index
         # Ignore late rejections: of an entry that is known to match, or of another append than the current probe.
-        if progress.state == SNAPSHOT or message.index < progress.match:
+        if progress.state == SNAPSHOT or missing < progress.match:
             return
-        if progress.state == PROBE and message.index != progress.next - 1:
+        if progress.state == PROBE and missing != progress.next - 1:
             return
-        # Try an entry before the rejected position, and none beyond the end of either log.
-        index = min(message.hint, message.index - 1, self.log.last)
+        progress.enter_probe(self._last_possible_match(message) + 1)
+        # A probe never goes below `match`, so a follower that has lost that entry would reject it again at once.
+        has_lost_acknowledged_entry = progress.match > 0 and missing == progress.match
+        progress.is_probe_paused = has_lost_acknowledged_entry
+        self.replicate(message.src, progress)
+
+    def _last_possible_match(self, rejection: Message) -> int:
+        """Return the last entry on which this log may still agree with that of a follower that rejected an append."""
+        index = min(rejection.possible_match, rejection.missing_index - 1, self.log.last)
         # An entry with a later term than the follower's cannot match, so skip all of those.
         while index > self.log.base:
             term = self.log.term(index)
-            if term is None or term <= message.log_term:
+            if term is None or term <= rejection.possible_match_term:
                 break
             index -= 1
-        progress.probe(index + 1)
-        # If the follower lacks the entry `match` itself, it has lost entries that it acknowledged. A probe never goes
-        # below `match`, so it would be rejected again at once. Setting `probing` delays it until the next heartbeat.
-        progress.probing = 0 < progress.match == message.index
-        self.replicate(message.src, progress)
+        return index
 
     def after_heartbeat(self, message: Message, progress: Progress) -> None:
-        """Continue replicating after a heartbeat reply. `reject` means that the member lacks entries sent to it."""
+        """Continue replicating to a member that has answered a heartbeat."""
         if progress.state == SNAPSHOT:
             if progress.match >= self.log.base:
-                progress.replicate()
+                progress.enter_replicate()
         elif progress.state == PROBE:
-            # The follower is reachable, and the probe may have been lost, so allow another. None is needed if the
-            # reply's `index`, the last entry that the follower acknowledges, is the one before `next`. `record_ack` has
-            # not ended the state PROBE in that case, because `match` was already there.
-            progress.probing = False
-            if progress.match == progress.next - 1 and message.index == progress.match:
-                progress.replicate()
-        elif message.reject:
+            # The follower is reachable, and the probe may have been lost, so allow another.
+            progress.is_probe_paused = False
+            # None is needed if the reply acknowledges the entry that it would test, which `match` already was.
+            probed_index = progress.next - 1
+            if message.index == probed_index and progress.match == probed_index:
+                progress.enter_replicate()
+        elif message.lacks_entries:
             # Pipelined appends were lost, so start again after the last acknowledged entry.
-            progress.probe(progress.match + 1)
+            progress.enter_probe(progress.match + 1)
         if progress.match < self.log.last:
             self.replicate(message.src, progress)
 
@@ -191,9 +195,9 @@ class Replication:
             progress.active = self.clock.now
             progress.record_ack(index)
         if progress.match >= self.log.base:
-            progress.replicate()
+            progress.enter_replicate()
         else:
-            progress.probe(self.log.base + 1)
+            progress.enter_probe(self.log.base + 1)
 
     # --- quorum state ------------------------------------------------------------------------------------------------
 

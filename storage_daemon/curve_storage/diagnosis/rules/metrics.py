@@ -40,6 +40,7 @@ def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding
     Checks that need rates are skipped if there is no earlier state, that is, if `before` is `state`.
     """
     yield from _check_data_processes(state, before)
+    yield from _check_io_errors(state, before)
     yield from _check_slow_disks(state, before)
     yield from _check_stores(state, before)
     yield from _check_quotas(state)
@@ -82,17 +83,26 @@ def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
     return found
 
 
-def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
-    # A stall counts as lasting if the earlier state had it too, or if a request has been waiting for long.
-    lasting = _find_conditions(before)
+def _find_lasting_stalls(state: ClusterState, before: ClusterState) -> dict[str, set[str]]:
+    """Return, by node, the claims that were stalled in the earlier state too, or have a request that is very old."""
+    lasting: dict[str, set[str]] = defaultdict(set)
+    for (condition, node), claims in _find_conditions(before).items():
+        if condition == "stalled":
+            lasting[node] = claims
     names = state.names_by_id()
     for scrape, series, age in state.select("curve_volume_oldest_request_seconds"):
         if age >= _LONG_STALL_SECONDS and series.labels["volume"] in names:
-            lasting["stalled", scrape.target.node].add(names[series.labels["volume"]])
+            lasting[scrape.target.node].add(names[series.labels["volume"]])
+    return lasting
+
+
+def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    """Report the data processes that their volume hosts describe as not healthy."""
+    lasting_stalls = _find_lasting_stalls(state, before)
     for (condition, node), claims in _find_conditions(state).items():
         if condition == "stalled":
             # Every election and every upgrade causes a short stall.
-            claims &= lasting[condition, node]
+            claims &= lasting_stalls[node]
         elif condition == "fenced":
             # The device that remains on a former node does not affect a volume that works on its new one.
             claims -= {volume.name for volume in state.volumes if volume.nodes and node not in volume.nodes}
@@ -100,6 +110,10 @@ def _check_data_processes(state: ClusterState, before: ClusterState) -> Iterator
         if claims or condition == "fenced":
             evidence = f"the volume host on node {node} reports the condition {condition}"
             yield make_finding(f"volume_{condition}", f"node/{node}", evidence, claims)
+
+
+def _check_io_errors(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
+    names = state.names_by_id()
     for target, labels, rates in changes(before, state, "curve_volume_errors_total"):
         if (errors := rates.get("curve_volume_errors_total")) and labels["volume"] in names:
             evidence = f"{errors:.1f} requests per second fail on node {target.node}"
@@ -164,13 +178,13 @@ def _check_quotas(state: ClusterState) -> Iterator[Finding]:
     block_names = state.names_by_id()
     for unit in ("bytes", "inodes"):
         for _, series, used in state.select(f"curve_volume_used_{unit}"):
-            # The limit of a block volume is the size of the file system on it. That of a shared PVC is its quota, if
-            # not 0.
+            # The limit of a block volume is the size of the file system on it.
             total = used + series.values.get(f"curve_volume_available_{unit}", math.inf)
             is_full = total != 0 and used >= _FULL_QUOTA_FRACTION * total
             if is_full and (name := block_names.get(series.labels["volume"])):
                 yield claim_finding("quota_exceeded", name, f"{used:,.0f} of {total:,.0f} {unit} are used")
         for _, series, used in state.select(f"curve_fs_claim_used_{unit}"):
+            # The limit of a shared PVC is its quota, and 0 means that it has none.
             quota = series.values.get(f"curve_fs_claim_quota_{unit}", 0)
             is_full = quota != 0 and used >= _FULL_QUOTA_FRACTION * quota
             if is_full and (name := names.get(directory_path(series.labels))):

@@ -1,19 +1,15 @@
-"""Check a file system, even while it is in use: a point-in-time view of its metadata, and its objects.
+"""Check a file system, even while it is in use. This implements `curve fs fsck`.
+
+1. The metadata is exported into a temporary database, and the names of all objects in the stores are added to it.
+2. The metadata is checked for consistency.
+3. Each slice *claims* its objects. One that was not listed with the right size is read to find out what is wrong.
+4. The objects that no slice has claimed are counted as *unnamed*.
 
 The check changes nothing. If the metadata or the object store is unavailable, it fails with that error instead of
-reporting data as missing.
+reporting data as missing. Each store has a *marker* object that names its file system, so a wrong store is recognized.
 
-It exports the metadata into a temporary database, and adds the names of all objects that the stores list. Each slice
-then *claims* its objects. An object that is not listed with the right size is read to find out what is wrong, and those
-that no slice claims are counted as unnamed.
-
-A *slice* is a written range of a file, whose data is in objects. Each store also has a *marker* object that names its
-file system. `repair_marker`, which recreates a missing one, is the only function here that writes to a store.
-
-A slice has a *sequence number* (`seq`) within its file, or 0 if only snapshots still keep it. It records the store to
-which it was written, and the store table *resolves* that ID to the one that has the objects now, after any drains. A
-*referral* is an entry of the root directory, in partition 0, that leads to a quota directory in another partition.
-A slice is *shared* if snapshots or clones refer to its objects too. A record then counts those references.
+A slice has a *sequence number* (`seq`) within its file, or 0 if only snapshots still keep it. Its objects are numbered
+as *blocks*. The high bits of an inode number (`ino >> INO_BITS`) are the number of its partition.
 """
 
 from __future__ import annotations
@@ -23,13 +19,13 @@ import errno
 import os
 import secrets
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption, FailedPrecondition, NotFound, Unavailable
+from curve_storage.errors import Corruption, NotFound, Unavailable
 from curve_storage.fs.admin import dump, quotas, referrals
 from curve_storage.fs.admin.lifecycle import admin_access, has_objects_without_marker
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
@@ -44,13 +40,13 @@ from curve_storage.fs.protocol.requests.partitions import ExportPage
 from curve_storage.fs.protocol.requests.slices import GetSlices
 from curve_storage.fs.protocol.requests.snapshots import ReadView
 from curve_storage.fs.protocol.requests.stores import GetStores
-from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, list_pages
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, list_pages
 from curve_storage.untrusted import shell_word
 
 MAX_FINDINGS: Final = 1000
 _MAX_CONCURRENT_READS: Final = 8
-MAX_REPAIR_SAMPLES: Final = 16
-"""The number of mismatching objects after which `repair_marker` concludes that it has the wrong store."""
+MISSING: Final = "is missing"
+"""The result of `FilesystemCheck.diagnose` for an object that does not exist."""
 _LISTED_PREFIX: Final = bytes(8) + b"object/"
 """The key prefix, in the temporary database, of listed objects that no slice has referred to yet.
 
@@ -119,34 +115,6 @@ async def check_filesystem(metadata: RemoteMetadataClient, stores: StoreSet, *, 
     return report
 
 
-async def repair_marker(cluster: Cluster, name: str) -> bool:
-    """Recreate missing marker objects, which show to which file system an object store prefix belongs.
-
-    It first verifies that the store has this file system's data. Returns False if all markers are intact. Raises
-    FailedPrecondition if the store is a different one, or CurveError.
-    """
-    async with admin_access(cluster, name, with_key=True) as (grant, metadata):
-        stores = grant.stores(cluster)
-        repaired = False
-        for store_id in stores.table.active:
-            store = stores.client(store_id)
-            # A marker that exists is verified and never overwritten. Only a missing one is repaired below.
-            with suppress(NotFound):
-                await store.get(MARKER_NAME, 0, 1)
-                await stores.check(store_id)
-                continue
-            async with open_check(metadata, stores) as check:
-                if not await check.has_matching_data(store_id):
-                    raise FailedPrecondition(
-                        f"cannot repair the marker of {name}: the store has no object that matches its checksums",
-                        where=store.where,
-                        todo="Check that this machine sees the right store",
-                    )
-            await store.put(MARKER_NAME, stores.marker(store_id))
-            repaired = True
-    return repaired
-
-
 @asynccontextmanager
 async def open_check(
     metadata: RemoteMetadataClient, stores: StoreSet, *, read_data: bool = False
@@ -161,11 +129,44 @@ async def open_check(
         yield FilesystemCheck(kv_store, metadata, stores, read_data)
 
 
+class _UnclaimedObjects:
+    """The listed objects that no slice has claimed yet. They are kept in a database, because they may be many."""
+
+    def __init__(self, kv_store: KvStore, store_ids: list[int]) -> None:
+        self.count = 0
+        self.total_bytes = 0
+        self._kv_store = kv_store
+        self._store_ids = store_ids
+
+    async def add_all(self, store_id: int, store: ObjectStore) -> None:
+        async for page in list_pages(store):
+            # Neither the marker nor the objects that mark mounts as released belong to a slice.
+            sizes = {name: size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)}
+            self._kv_store.write({_key(store_id, name): size.to_bytes(8) for name, size in sizes.items()})
+            self.count += len(sizes)
+            self.total_bytes += sum(sizes.values())
+
+    def claim(self, name: str) -> dict[int, int]:
+        """Remove an object that a slice refers to, and return its size in each store that has listed it, by store ID.
+
+        The name is claimed in all stores, because a drain may have started to copy it since the table was read.
+        """
+        sizes = {}
+        for store_id in self._store_ids:
+            if (found := self._kv_store.get(_key(store_id, name))) is not None:
+                self._kv_store.write({_key(store_id, name): None})
+                sizes[store_id] = int.from_bytes(found)
+        self.count -= len(sizes)
+        self.total_bytes -= sum(sizes.values())
+        return sizes
+
+
 class FilesystemCheck:
     """Compares exported metadata with the contents of the object stores.
 
     Attributes:
         partitions: The exported partitions, by number.
+        table: The list of object stores, as it was just after the export.
     """
 
     def __init__(self, kv_store: KvStore, metadata: RemoteMetadataClient, stores: StoreSet, read_data: bool) -> None:
@@ -174,113 +175,87 @@ class FilesystemCheck:
         self._kv_store = kv_store
         self._metadata = metadata
         self._stores = stores
-        self._table = stores.table
+        self.table = stores.table
         self._read_data = read_data
         self._report = FsckReport()
+        self._unclaimed = _UnclaimedObjects(kv_store, self.table.active)
         self._found: list[traversal.Problem] = []
         self._view_lock = asyncio.Lock()
         """Serializes `slice_exists`, which may open a point-in-time view. A metaserver allows only a few of those."""
 
     async def run(self) -> FsckReport:
         """Check the metadata and the objects. Raises CurveError if either cannot be read."""
-        report = self._report
         # List the objects after exporting the metadata. Objects are uploaded before their slices are committed, so
         # every exported slice's objects are listed.
-        for store_id in self._table.active:
-            await self._list_objects(store_id)
+        for store_id in self.table.active:
+            await self._unclaimed.add_all(store_id, self._stores.client(store_id))
         for partition in self.partitions.values():
-            report.files += other_partitions.own_usage(partition).files
-            for problem in await find_missing_referrals(self._metadata, partition.number << INO_BITS | ROOT_INO):
-                self._add_problem(problem)
-            for problem in consistency.find_problems(partition):
-                self._add_problem(problem)
-            slices = traversal.iter_needed_slices(partition)
-            # The concurrent calls share one iterator, so each slice is checked once.
-            await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
-            # The objects of removed slices await deletion. They may be missing, but are not unnamed if they exist.
-            for ino, _, file_slice in traversal.iter_slices(partition, keys.GARBAGE):
-                for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
-                    self._claim(name)
-            paths = traversal.find_paths(partition, {ino for ino, _ in self._found})
-            report.findings += [Finding(ino, os.fsdecode(paths.get(ino, b"")), what) for ino, what in self._found]
-            self._found.clear()
-        return report
+            await self._check_partition(partition)
+            self._report_problems(partition)
+        self._report.unnamed = self._unclaimed.count
+        self._report.unnamed_bytes = self._unclaimed.total_bytes
+        return self._report
 
-    async def _list_objects(self, store_id: int) -> None:
-        async for page in list_pages(self._stores.client(store_id)):
-            # Neither the marker nor the objects that mark mounts as released belong to a slice.
-            sizes = {name: size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)}
-            self._kv_store.write({_key(store_id, name): size.to_bytes(8) for name, size in sizes.items()})
-            # Every object counts as unnamed until a slice claims it.
-            self._report.unnamed += len(sizes)
-            self._report.unnamed_bytes += sum(sizes.values())
+    async def _check_partition(self, partition: Partition) -> None:
+        self._report.files += other_partitions.own_usage(partition).files
+        for problem in await find_missing_referrals(self._metadata, partition.number << INO_BITS | ROOT_INO):
+            self._add_problem(problem)
+        for problem in consistency.find_problems(partition):
+            self._add_problem(problem)
+        slices = traversal.iter_needed_slices(partition)
+        # The concurrent calls share one iterator, so each slice is checked once.
+        await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
+        # The objects of removed slices await deletion. They may be missing, but are not unnamed if they exist.
+        for ino, _, file_slice in traversal.iter_slices(partition, keys.GARBAGE):
+            if file_slice.objects:
+                for name in file_slice.objects.names(ino, file_slice.length):
+                    self._unclaimed.claim(name)
 
-    async def has_matching_data(self, store_id: int) -> bool:
-        """Return whether the object store holds this file system's data, judging by a sample of its objects.
-
-        One object that matches the checksums in the metadata is enough. The result is also True if no file has any
-        object in that store.
-        """
-        slices = 0
-        mismatches = 0
-        for partition in self.partitions.values():
-            for ino, _, file_slice in traversal.iter_needed_slices(partition):
-                assert file_slice.objects is not None
-                if self._table.resolve(file_slice.objects.store) != store_id:
-                    continue
-                slices += 1
-                fault = await self._diagnose(store_id, file_slice.objects.name(ino, 0), file_slice, 0)
-                if not fault:
-                    return True
-                # A missing object does not count as a mismatch, because it may have been deleted since the export.
-                if fault != "is missing":
-                    mismatches += 1
-                if mismatches >= MAX_REPAIR_SAMPLES:
-                    return False
-        return not slices
+    def _report_problems(self, partition: Partition) -> None:
+        """Add the paths to the problems that were found in a partition, and move them into the report."""
+        paths = traversal.find_paths(partition, {ino for ino, _ in self._found})
+        self._report.findings += [Finding(ino, os.fsdecode(paths.get(ino, b"")), what) for ino, what in self._found]
+        self._found.clear()
 
     def _add_problem(self, problem: traversal.Problem) -> None:
         self._report.problems += 1
         if self._report.problems <= MAX_FINDINGS:
             self._found.append(problem)
 
-    def _claim(self, name: str) -> dict[int, int]:
-        """Count an object as referenced by a slice, and return its size in each store that has listed it.
-
-        The name is claimed in all stores, because a drain may have started to copy it since the table was read.
-        """
-        sizes = {}
-        for store_id in self._table.active:
-            if (found := self._kv_store.get(_key(store_id, name))) is not None:
-                self._kv_store.write({_key(store_id, name): None})
-                sizes[store_id] = int.from_bytes(found)
-        self._report.unnamed -= len(sizes)
-        self._report.unnamed_bytes -= sum(sizes.values())
-        return sizes
-
     async def _check_slices(self, slices: Iterator[tuple[int, int, Slice]]) -> None:
         for ino, seq, file_slice in slices:
-            assert file_slice.objects is not None
-            if sharing.is_shared(self.partitions[ino >> INO_BITS], ino, file_slice):
-                # Check the objects of a shared slice only once.
-                visited = _VISITED_PREFIX + sharing.key_of(ino, file_slice.objects)
-                if self._kv_store.get(visited) is not None:
-                    continue
-                self._kv_store.write({visited: b""})
-            store_id = self._table.resolve(file_slice.objects.store)
-            for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
-                self._report.objects += 1
-                length = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
-                if self._claim(name).get(store_id) == file_slice.object_size(block) and not self._read_data:
-                    continue
-                fault = await self._diagnose(store_id, name, file_slice, block)
-                # The file system is in use, so the slice and its objects may have been deleted since the export.
-                if fault and await self._slice_exists(ino, seq, file_slice):
-                    start = file_slice.offset + block * OBJECT_SIZE
-                    owner = "" if seq else " of a snapshot"
-                    self._add_problem((ino, f"the object {name}{owner} {fault}: {length} bytes at file offset {start}"))
+            if self._visit(ino, file_slice):
+                await self._check_objects(ino, seq, file_slice)
 
-    async def _diagnose(self, store_id: int, name: str, file_slice: Slice, block: int) -> str:
+    def _visit(self, ino: int, file_slice: Slice) -> bool:
+        """Return whether a slice's objects are still to be checked. Snapshots and clones can share the same ones."""
+        assert file_slice.objects is not None
+        if not sharing.is_shared(self.partitions[ino >> INO_BITS], ino, file_slice):
+            return True
+        key = _VISITED_PREFIX + sharing.key_of(ino, file_slice.objects)
+        if self._kv_store.get(key) is not None:
+            return False
+        self._kv_store.write({key: b""})
+        return True
+
+    async def _check_objects(self, ino: int, seq: int, file_slice: Slice) -> None:
+        assert file_slice.objects is not None
+        # The slice names the store to which it was written. A drain may have moved its objects to another since.
+        store_id = self.table.resolve(file_slice.objects.store)
+        for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
+            self._report.objects += 1
+            listed_size = self._unclaimed.claim(name).get(store_id)
+            if listed_size == file_slice.object_size(block) and not self._read_data:
+                continue
+            fault = await self.diagnose(store_id, name, file_slice, block)
+            # The file system is in use, so the slice and its objects may have been deleted since the export.
+            if fault and await self._slice_exists(ino, seq, file_slice):
+                start = file_slice.offset + block * OBJECT_SIZE
+                length = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
+                owner = "" if seq else " of a snapshot"
+                self._add_problem((ino, f"the object {name}{owner} {fault}: {length} bytes at file offset {start}"))
+
+    async def diagnose(self, store_id: int, name: str, file_slice: Slice, block: int) -> str:
         """Read an object and return what is wrong with it, or an empty string if it is intact.
 
         Raises FailedPrecondition if its master key is missing.
@@ -288,20 +263,20 @@ class FilesystemCheck:
         assert file_slice.objects is not None
         start = block * OBJECT_SIZE
         length = file_slice.object_size(block)
-        if store_id not in self._table.active:
+        if store_id not in self.table.active:
             return f"is in the unknown store {store_id}"
         try:
             data = await self._stores.client(store_id).get(name, 0, length)
         except NotFound:
             if store_id not in (await self._metadata.query(ROOT_INO, GetStores())).stores.active:
                 raise Unavailable(f"store {store_id} was drained during the check", todo="Repeat the check") from None
-            return "is missing"
+            return MISSING
         except Corruption as error:
             return f"is corrupt or unreadable ({error.what})"
         if len(data) != length:
             return "is too short"
-        if (message := self._stores.cipher_of(file_slice)) is not None:
-            is_intact = message.decrypt(data, start, min(OBJECT_SIZE, file_slice.length - start)) is not None
+        if (cipher := self._stores.cipher_of(file_slice)) is not None:
+            is_intact = cipher.decrypt(data, start, min(OBJECT_SIZE, file_slice.length - start)) is not None
         else:
             # The slice has a checksum of 4 bytes for each piece. Compare those that belong to this object.
             is_intact = file_slice.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
@@ -338,7 +313,8 @@ async def slice_exists(metadata: RemoteMetadataClient, ino: int, seq: int, file_
     """
     if not seq:
         assert file_slice.objects is not None
-        # Read the record of the shared slice from a new point-in-time view, which `ExportPage` then closes.
+        # A record counts the references to a shared slice, and exists while there are any. Read just its key from a
+        # new point-in-time view, and then close that view with `ExportPage`.
         key = sharing.key_of(ino, file_slice.objects)
         view = secrets.randbits(63)
         found = await metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))

@@ -34,20 +34,20 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
         reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
         for pending in reserved.pending_partitions:
             partition_ino = pending.number << INO_BITS | ROOT_INO
-            # The MDS has only reserved the partition. It becomes active after it has been formatted like partition 0.
             if (await metadata.query(ROOT_INO, ListReferrals(pending.number))).referrals:
                 raise FailedPrecondition(
                     f"cannot add partition {pending.number}: a partition with this number already has directories",
                     where=name,
                     todo="If a metadata restore has skipped its copyset, repeat the restore with all metaservers",
                 )
+            # The MDS has only reserved the partition. It becomes active after it has been formatted like partition 0.
             root = await metadata.query(ROOT_INO, DescribePartition())
             now = int(cluster.clock.wall() * 1e9)
             settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
             await metadata.execute(partition_ino, FormatPartition(now, *settings, encrypted=reserved.encrypted))
             await metadata.execute(partition_ino, ReportPartitions(await read_totals(metadata, partition_ino)))
             await service.ActivatePartitions(pb.PartitionsRequest(id=reserved.id, count=pending.number + 1))
-            # Changes of the settings have skipped the partition until now.
+            # Copy the settings again, because a concurrent change of them skips a partition that is not active yet.
             root = await metadata.query(ROOT_INO, DescribePartition())
             await metadata.execute(partition_ino, SetQuota(root.max_bytes, root.max_files))
             await metadata.execute(partition_ino, SetTrashRetention(root.trash_retention_seconds))

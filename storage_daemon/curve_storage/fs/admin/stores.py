@@ -159,9 +159,10 @@ class StoreAdmin:
         """
         table = await self.load()
         entry = table.entry(store_id)
-        # A store is active while it is open or draining. For a running drain, this is skipped unless the call names
-        # another target. The unchanged table is then committed again, in case the MDS has not received it.
-        if entry.phase is StorePhase.OPEN or (entry.is_active and target not in (None, entry.target)):
+        is_new_drain = entry.phase is StorePhase.OPEN
+        changes_target = entry.is_active and target not in (None, entry.target)
+        # Otherwise the call is a repetition. It commits the unchanged table, in case the MDS has not received it.
+        if is_new_drain or changes_target:
             status = await read_status(self.stores)
             if target is None:
                 others = [each for each in table.writable if each != store_id]

@@ -1,18 +1,15 @@
-"""Decide whether a write may be staged on the node, or must be committed before it is acknowledged.
+"""Decide whether a write may be *staged* on the node's disk, or must be committed before it is acknowledged.
 
-A staged write is acknowledged before the metaserver has seen it, so the mount first reserves quota for it (see
-`fs.metadata.ops.reservations`). Without a reservation the write is synchronous, and the application gets ENOSPC from
-write(2). Writes are also synchronous while a quota directory has MAX_STAGED_BYTES on the node's disk, or as much as its
-write budget, and for a while after the object store was found to be full. The limit is much lower while the node's disk
-lacks headroom (see `system.headroom`).
+A staged write is acknowledged before the metaserver has seen it, so it must not fail later for lack of space. It is
+therefore admitted only if all of these hold. Otherwise it is synchronous, and write(2) itself reports any ENOSPC.
 
-A reservation covers all staged writes of the mount in one quota directory, plus some spare bytes from which further
-writes are admitted without a request. If another command needs that quota, the metaserver *recalls* the reservation,
-and the mount commits its staged writes in order to release it. The *write budget* is the amount of data that the
-metaserver currently lets the mount write to the quota directory (see `write_budget`).
+1. The object store has not been found to be full recently.
+2. The staging files of its quota directory stay within their limit on the node's disk (`_DiskAllowances`).
+3. The metaserver has set quota aside for it (`_Reservation`, and `fs.metadata.ops.reservations`).
 
-`file.growth()` is an upper bound on the quota that a file's staged writes will use once they are committed, and
-`file.growth(offset, length)` is the same with one more write. Their difference is what that write must reserve.
+A mount has one reservation for each quota directory. For example, with 3 MiB staged, it asks for 1 MiB more for a new
+write, and the metaserver grants 10 MiB. That admits this write and 6 MiB of further ones without a request. If another
+command needs that quota, the metaserver *recalls* the reservation, and the mount commits its writes to release it.
 """
 
 from __future__ import annotations
@@ -49,26 +46,84 @@ _WRITE_OVERHEAD: Final = 32
 """The bytes that each staged write counts in addition to its data, for its record header."""
 
 
-class _Account:
-    """How many more bytes of writes a mount may buffer on the node's disk for one quota directory.
+def _staged_in(files: dict[int, OpenFile], quota_dir: int) -> list[OpenFile]:
+    """Return the files of a quota directory that have staged writes."""
+    found = []
+    for file in files.values():
+        inode = file.content.inode
+        if file.staging_files and inode is not None and inode.quota_dir == quota_dir:
+            found.append(file)
+    return found
+
+
+def _quota_needed(file: OpenFile, offset: int, length: int) -> int:
+    """Return how much more quota a file's staged writes will use with this one. An overwrite may need none."""
+    return file.growth(offset, length) - file.growth()
+
+
+class _DiskAllowances:
+    """Limits the size of each quota directory's staging files.
+
+    Adding up those files for every write would be slow. What is left of the limit is therefore remembered as an
+    *allowance*, which writes use up. Only then are the files, which flushes have shrunk meanwhile, measured again.
+    """
+
+    def __init__(
+        self, metadata: MetadataClient, budgets: WriteBudgets, files: dict[int, OpenFile], cache: DiskCache | None
+    ) -> None:
+        self._now = metadata.clock.monotonic
+        self._budgets = budgets
+        self._files = files
+        self._cache = cache
+        self._allowances: dict[int, int] = {}
+        self._disk_limit: int = MAX_STAGED_BYTES
+        self._disk_limit_expires = float("-inf")
+
+    def take(self, quota_dir: int, file: OpenFile, length: int) -> bool:
+        """Count a write of `length` bytes against its quota directory's limit, and return whether it fits."""
+        size = length + _WRITE_OVERHEAD + (0 if file.staging_files else _FILE_OVERHEAD)
+        # The write budget is what the metaserver currently lets the mount write to this directory.
+        limit = min(self._current_disk_limit(), self._budgets.staging_limit(quota_dir))
+        allowance = self._allowances.get(quota_dir, 0)
+        has_limit_fallen = allowance > limit
+        if allowance < size or has_limit_fallen:
+            allowance = limit - self._measure(quota_dir)
+        fits = size <= allowance
+        self._allowances[quota_dir] = allowance - size if fits else allowance
+        return fits
+
+    def _measure(self, quota_dir: int) -> int:
+        files = _staged_in(self._files, quota_dir)
+        return _FILE_OVERHEAD * len(files) + sum([each.size for file in files for each in file.staging_files])
+
+    def _current_disk_limit(self) -> int:
+        now = self._now()
+        if self._cache is not None and now >= self._disk_limit_expires:
+            self._disk_limit_expires = now + _HEADROOM_CHECK_SECONDS
+            with suppress(OSError):
+                self._disk_limit = MAX_STAGED_BYTES if self._cache.files.has_room() else MIN_STAGED_BYTES
+        return self._disk_limit
+
+
+class _Reservation:
+    """The quota that the metaserver has set aside for a mount's staged writes in one quota directory.
 
     Attributes:
         ino: An inode of the quota directory's partition, by which requests are routed.
-        quota_bytes: The part of the quota reservation that no staged write needs yet.
-        disk_bytes: The bytes that may be staged before the staging files are measured again.
-        active: Whether a write has used the reservation since the last renewal.
-        valid_until: The monotonic time until which `quota_bytes` may be used. Minus infinity means that there is no
-            reservation to renew or release.
+        spare_bytes: The part that no staged write needs yet.
+        valid_until: The monotonic time until which `spare_bytes` may be used.
+        may_be_held: Whether the metaserver may have anything set aside, which must then be renewed or released.
+        was_used: Whether a write has taken spare bytes since the last renewal.
         paused_until: The monotonic time until which no write asks for a reservation, after a recall.
         requesting: Held during a request, because each one replaces the previous reservation.
     """
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
-        self.quota_bytes = 0
-        self.disk_bytes = 0
-        self.active = False
+        self.spare_bytes = 0
         self.valid_until = float("-inf")
+        self.may_be_held = False
+        self.was_used = False
         self.paused_until = float("-inf")
         self.requesting = asyncio.Lock()
 
@@ -90,15 +145,12 @@ class StagingAdmission:
         start_flush: Callable[[OpenFile], None],
         cache: DiskCache | None,
     ) -> None:
-        self._cache = cache
-        self._limit: int = MAX_STAGED_BYTES
-        self._limit_expires = float("-inf")
+        self._disk = _DiskAllowances(metadata, budgets, files, cache)
         self._metadata = metadata
         self._files = files
-        self._budgets = budgets
         self._start_flush = start_flush
         self._now = metadata.clock.monotonic
-        self._accounts: dict[int, _Account] = {}
+        self._reservations: dict[int, _Reservation] = {}
         self._synchronous_until = float("-inf")
 
     async def admit(self, file: OpenFile, inode: Inode, offset: int, length: int) -> bool:
@@ -107,26 +159,27 @@ class StagingAdmission:
         After True, the caller must stage the write before it awaits anything else. After False, it must commit the
         write synchronously. Raises CurveError if the mount has ended.
         """
+        if self._now() < self._synchronous_until:
+            return False
         # A deleted file counts towards no quota until the metaserver learns that a mount has it open, and marks it
         # `open_unlinked`. Its first write charges all of it, which a reservation for the write alone would not cover.
-        if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
+        is_charged = inode.links > 0 or inode.open_unlinked
+        if not is_charged or not self._disk.take(inode.quota_dir, file, length):
             return False
-        account = self._accounts.get(inode.quota_dir)
-        if account is None:
-            account = self._accounts[inode.quota_dir] = _Account(inode.ino)
-        if not self._take_disk_space(account, inode.quota_dir, length + (0 if file.staging_files else _FILE_OVERHEAD)):
-            return False
-        if self._take_quota(account, file, offset, length):
+        reservation = self._reservations.get(inode.quota_dir)
+        if reservation is None:
+            reservation = self._reservations[inode.quota_dir] = _Reservation(inode.ino)
+        if self._take_quota(reservation, file, offset, length):
             return True
-        async with account.requesting:
+        async with reservation.requesting:
             # Another write may have enlarged the reservation while this one waited for the lock.
-            if self._take_quota(account, file, offset, length):
+            if self._take_quota(reservation, file, offset, length):
                 return True
-            if self._now() < account.paused_until:
+            if self._now() < reservation.paused_until:
                 return False
-            await self._reserve(account, inode.quota_dir, file.growth(offset, length) - file.growth())
+            await self._reserve(reservation, inode.quota_dir, wanted=_quota_needed(file, offset, length))
         # The metaserver may have granted less than was asked for, in which case the write is synchronous.
-        return self._take_quota(account, file, offset, length)
+        return self._take_quota(reservation, file, offset, length)
 
     def on_out_of_space(self) -> None:
         """Make writes synchronous for a while, so that applications get ENOSPC from write(2)."""
@@ -137,84 +190,55 @@ class StagingAdmission:
 
         Raises CurveError.
         """
-        for quota_dir, account in list(self._accounts.items()):
+        for quota_dir, reservation in list(self._reservations.items()):
             # The high bits of an inode number are the number of its partition.
-            if account.ino >> INO_BITS != partition_ino >> INO_BITS:
+            if reservation.ino >> INO_BITS != partition_ino >> INO_BITS:
                 continue
-            async with account.requesting:
-                if account.valid_until > float("-inf"):
-                    active = account.active
-                    account.active = False
+            async with reservation.requesting:
+                if reservation.may_be_held:
                     # Asking for one more byte keeps a spare amount reserved. Asking for none releases it.
-                    await self._reserve(account, quota_dir, int(active))
+                    wanted = 1 if reservation.was_used else 0
+                    reservation.was_used = False
+                    await self._reserve(reservation, quota_dir, wanted=wanted)
 
-    def _disk_limit(self) -> int:
-        now = self._now()
-        if self._cache is not None and now >= self._limit_expires:
-            self._limit_expires = now + _HEADROOM_CHECK_SECONDS
-            with suppress(OSError):
-                self._limit = MAX_STAGED_BYTES if self._cache.files.has_room() else MIN_STAGED_BYTES
-        return self._limit
-
-    def _take_disk_space(self, account: _Account, quota_dir: int, size: int) -> bool:
-        """Count `size` bytes against a quota directory's limit on staged data, and return whether they fit."""
-        size += _WRITE_OVERHEAD
-        limit = min(self._disk_limit(), self._budgets.staging_limit(quota_dir))
-        # The allowance is used up, or the limit has fallen. Measure the staging files again, which flushes shrink.
-        if not size <= account.disk_bytes <= limit:
-            files = self._staged_in(quota_dir)
-            used = _FILE_OVERHEAD * len(files) + sum(
-                [staging_file.size for file in files for staging_file in file.staging_files]
-            )
-            account.disk_bytes = limit - used
-            if account.disk_bytes < size:
-                return False
-        account.disk_bytes -= size
-        return True
-
-    def _take_quota(self, account: _Account, file: OpenFile, offset: int, length: int) -> bool:
+    def _take_quota(self, reservation: _Reservation, file: OpenFile, offset: int, length: int) -> bool:
         """Take the quota that a write needs from the current reservation, and return whether that covers it."""
-        # This is the quota that the write adds to the file's other staged writes. An overwrite may need none.
-        growth = file.growth(offset, length) - file.growth()
+        growth = _quota_needed(file, offset, length)
         if growth <= 0:
             return True
-        if growth > account.quota_bytes or self._now() >= account.valid_until:
+        if growth > reservation.spare_bytes or self._now() >= reservation.valid_until:
             return False
-        account.quota_bytes -= growth
-        account.active = True
+        reservation.spare_bytes -= growth
+        reservation.was_used = True
         return True
 
-    async def _reserve(self, account: _Account, quota_dir: int, wanted: int) -> None:
+    async def _reserve(self, reservation: _Reservation, quota_dir: int, *, wanted: int) -> None:
         """Ask the metaserver to reserve quota for the writes staged in a quota directory, plus `wanted` bytes.
 
         If the metaserver has recalled the reservation, start to flush those writes instead.
         """
         # The new reservation replaces the old one and may be smaller, so admit no write from the old one meanwhile.
-        account.quota_bytes = 0
-        for file in list(self._files.values()):
-            # Staging files that were inherited from the previous data process have no inode loaded yet.
-            if file.staging_files and file.content.inode is None and file.ino >> INO_BITS == account.ino >> INO_BITS:
-                with suppress(OSError):
-                    await file.content.get_inode()
-        staged = sum([file.growth() for file in self._staged_in(quota_dir)])
+        reservation.spare_bytes = 0
+        await self._load_inherited_inodes(reservation.ino >> INO_BITS)
+        staged = sum([file.growth() for file in _staged_in(self._files, quota_dir)])
         requested_at = self._now()
         # If the request is cancelled, this makes `renew` release whatever it may have reserved.
-        account.valid_until = requested_at
-        reply = await self._metadata.execute(account.ino, ReserveQuota(quota_dir, staged, wanted))
-        account.quota_bytes = max(0, reply.reserved_bytes - staged)
-        account.valid_until = (
-            requested_at + _VALID_SECONDS if reply.reserved_bytes and (staged or wanted) else float("-inf")
-        )
+        reservation.may_be_held = True
+        reservation.valid_until = requested_at
+        reply = await self._metadata.execute(reservation.ino, ReserveQuota(quota_dir, staged, wanted))
+        reservation.spare_bytes = max(0, reply.reserved_bytes - staged)
+        # A request for nothing has released the reservation.
+        reservation.may_be_held = reply.reserved_bytes != 0 and (staged != 0 or wanted != 0)
+        reservation.valid_until = requested_at + _VALID_SECONDS if reservation.may_be_held else float("-inf")
         if reply.recalled:
-            account.paused_until = self._now() + _RECALL_COOLDOWN_SECONDS
-            for file in self._staged_in(quota_dir):
+            reservation.paused_until = self._now() + _RECALL_COOLDOWN_SECONDS
+            for file in _staged_in(self._files, quota_dir):
                 if not file.flushing.locked():
                     self._start_flush(file)
 
-    def _staged_in(self, quota_dir: int) -> list[OpenFile]:
-        found = []
-        for file in self._files.values():
-            inode = file.content.inode
-            if file.staging_files and inode is not None and inode.quota_dir == quota_dir:
-                found.append(file)
-        return found
+    async def _load_inherited_inodes(self, partition: int) -> None:
+        """Load the inodes of the staging files that the previous data process has left, to learn their directories."""
+        for file in list(self._files.values()):
+            if file.staging_files and file.content.inode is None and file.ino >> INO_BITS == partition:
+                with suppress(OSError):
+                    await file.content.get_inode()

@@ -1,8 +1,8 @@
 """Persist a mount's open handles, lock owners and write errors for the next data process.
 
 The kernel does not tell a new process which files are open, so each change is appended to a log file before its request
-is answered. A record is a kind (u8), a handle, an inode number and a lock owner (each u64, little-endian). In records
-about write errors, the owner field holds the errno. Replaying a record twice is harmless.
+is answered. A record is a kind (u8), a handle, an inode number and a value (each u64, little-endian). The value is a
+lock owner or an errno, depending on the kind. Replaying a record twice is harmless.
 
 A *handle* is the number by which the kernel refers to one open file, and a *lock owner* is the kernel's ID for the
 process or open file that holds a lock. A write error arises when writes that were already acknowledged have to be
@@ -83,6 +83,10 @@ class HandleTable:
         """Return whether a lock owner may hold locks on a file."""
         return ino in self.ever_locked and any(owner in owners for owners in self.by_inode[ino].values())
 
+    def is_open_on_locked_file(self, ino: int, handle: int) -> bool:
+        """Return whether a handle is open, and any lock has been requested on its file since that was opened."""
+        return ino in self.ever_locked and handle in self.by_inode[ino]
+
     def on_unlock(self, ino: int, owner: int) -> None:
         self._append(_UNLOCKED, 0, ino, owner)
 
@@ -110,10 +114,10 @@ class HandleTable:
         if self.inode_errors.get(ino, 0) != error_number:
             self._append(_INODE_ERROR, 0, ino, error_number)
 
-    def _append(self, kind: int, handle: int, ino: int, owner: int) -> None:
+    def _append(self, kind: int, handle: int, ino: int, value: int) -> None:
         """Append a record to the log and apply it to the in-memory state."""
         try:
-            change = _RECORD.pack(kind, handle, ino, owner)
+            change = _RECORD.pack(kind, handle, ino, value)
             if os.pwrite(self._file, change, self._count * _RECORD.size) != len(change):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
             self._count += 1
@@ -123,37 +127,38 @@ class HandleTable:
                 raise
             # The log now lacks this record, so rewrite it as soon as the disk allows.
             self._limit = 0
-        self._apply(kind, handle, ino, owner)
+        self._apply(kind, handle, ino, value)
         if self._count > self._limit:
             with suppress(OSError):
                 self._compact()
 
-    def _apply(self, kind: int, handle: int, ino: int, owner: int) -> None:
-        """Update the in-memory state for one record. In records about errors, `owner` is the errno, and 0 clears it."""
+    def _apply(self, kind: int, handle: int, ino: int, value: int) -> None:
+        """Update the in-memory state for one record. `value` is a lock owner, or an errno, where 0 means no error."""
         handles = self.by_inode.setdefault(ino, {})
-        if kind in (_OPENED, _LOCKED):
+        if kind == _OPENED:
             handles.setdefault(handle, set())
-        if kind == _LOCKED:
-            handles[handle].add(owner)
-        if kind in (_LOCKED, _EVER_LOCKED):
-            self.ever_locked.add(ino)
         elif kind == _RELEASED:
             handles.pop(handle, None)
             self._forget_error(handle)
+        elif kind == _LOCKED:
+            handles.setdefault(handle, set()).add(value)
+            self.ever_locked.add(ino)
+        elif kind == _UNLOCKED:
+            for owners in handles.values():
+                owners.discard(value)
+        elif kind == _EVER_LOCKED:
+            self.ever_locked.add(ino)
         elif kind == _FAILED:
-            self._forget_error(handle)
             # A new error has not been reported yet, even if the handle's previous one has.
-            if owner:
-                self.errors[handle] = owner
+            self._forget_error(handle)
+            if value:
+                self.errors[handle] = value
         elif kind == _REPORTED:
             self.reported.add(handle)
         elif kind == _INODE_ERROR:
             self.inode_errors.pop(ino, None)
-            if owner:
-                self.inode_errors[ino] = owner
-        elif kind == _UNLOCKED:
-            for owners in handles.values():
-                owners.discard(owner)
+            if value:
+                self.inode_errors[ino] = value
         if not handles:
             del self.by_inode[ino]
             self.ever_locked.discard(ino)

@@ -1,18 +1,15 @@
-"""The flock(2) and fcntl(2) locks of one mount.
+"""The flock(2) and fcntl(2) locks of one mount. `mount.lock_ops` calls this for the kernel's requests.
 
-Locks also make data visible across mounts: staged writes are flushed before a lock is released, and the kernel's cached
-pages are dropped when one is acquired.
+Locks also make data visible across mounts. Before a lock is released, the writes that are still only on this node are
+sent: those *staged* on its disk, and those in the *journals*. After one is acquired, the kernel drops outdated pages.
 
-The metaserver does not queue lock requests, so a blocking request polls until the lock is free.
+The metaserver keeps the locks, but does not queue requests, so a blocking request polls until the lock is free. For a
+busy file, it may briefly *delegate* the granting of locks to one mount. `LockDelegations` hides that from this module,
+except for the argument `wait`: if another mount has the delegation, a request with `wait` gives it a short time to
+return it. Without `wait`, the file counts as locked at once, which suits a caller that polls anyway.
 
-*Staged* writes are still only on the node's disk, and a *journal* has changes that this mount has applied locally but
-not sent yet. Every request goes through `LockDelegations`, which sends it to the metaserver unless the mount holds a
-*delegation*, the temporary right to grant the file's locks by itself. If another mount holds it, a request with `wait`
-gives that mount a short time to return it. Without `wait`, the file counts as locked at once, which suits a caller that
-polls anyway.
-
-The *owner* of a lock is the kernel's ID for a process or an open file description, and a *handle* identifies the
-latter. A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
+A *handle* identifies an open file description. The *owner* of a lock is the kernel's ID for one of those or a process.
+A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
 """
 
 from __future__ import annotations
@@ -56,6 +53,15 @@ async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
     return task.result(), cancelled
 
 
+class _Waiter:
+    """The polling state of one blocking request. Its file's `quota_dir` is looked up only if the wait is long."""
+
+    def __init__(self, ino: int) -> None:
+        self.ino = ino
+        self.backoff = Backoff(0.002, 0.1)
+        self.quota_dir: int | None = None
+
+
 class LockManager:
     """Acquires and releases a mount's locks. Methods raise OSError or CurveError.
 
@@ -94,9 +100,15 @@ class LockManager:
         # The metaserver returns the current inode with the lock, which shows whether the cached pages are outdated.
         if inode is not None:
             await self._refresh(inode)
-            return
-        # No inode was returned, so the lock was granted under a delegation. No other mount has had a lock then, but one
-        # may have written without it, so fetch the inode unless the last one is known to be current.
+        else:
+            await self._refresh_after_delegated_grant(ino)
+
+    async def _refresh_after_delegated_grant(self, ino: int) -> None:
+        """Update the kernel's pages after this mount has granted a lock by itself, and so has received no inode.
+
+        No other mount can have had a lock meanwhile, but one may have written without it. The inode is therefore
+        fetched unless the last one is known to be current.
+        """
         with self._filesystem.using(ino) as file:
             if self._is_current(file.refreshed_at):
                 await self._filesystem.refresh_after_lock(file.content.inode)
@@ -127,9 +139,7 @@ class LockManager:
 
     async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
-        backoff = Backoff(0.002, 0.1)
-        # The quota directory is looked up only if the wait is long.
-        quota_dir: int | None = None
+        waiter = _Waiter(ino)
         while True:
             taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
             if taken:
@@ -137,22 +147,21 @@ class LockManager:
             if cancelled:
                 raise asyncio.CancelledError
             # Poll with a query, which is cheaper than the command that acquires the lock.
-            while True:
-                await asyncio.sleep(backoff.next())
-                if backoff.attempts > _PROMPT_POLLS:
-                    if quota_dir is None:
-                        quota_dir = (await self._filesystem.query_inode(ino, GetInode(ino))).quota_dir
-                    await self._wait_for_poll(ino, quota_dir)
-                if await self.find_conflict(ino, lock, wait=False) is None:
-                    break
+            await self._pause_before_poll(waiter)
+            while await self.find_conflict(ino, lock, wait=False) is not None:
+                await self._pause_before_poll(waiter)
 
-    async def _wait_for_poll(self, ino: int, quota_dir: int) -> None:
-        """Wait for a turn to check a lock. All pods of the node share this process, so a PVC's checks are limited.
-
-        Files are served in round-robin order, so that many waiters for one do not delay the waiter for another.
-        """
-        async with self._polls_by_file.turn(ino):
-            await self._polls_by_quota_dir.pause(quota_dir, _POLL_INTERVAL)
+    async def _pause_before_poll(self, waiter: _Waiter) -> None:
+        """Back off and, after a long wait, also queue for a turn. All pods of the node share this process."""
+        await asyncio.sleep(waiter.backoff.next())
+        if waiter.backoff.attempts <= _PROMPT_POLLS:
+            return
+        if waiter.quota_dir is None:
+            waiter.quota_dir = (await self._filesystem.query_inode(waiter.ino, GetInode(waiter.ino))).quota_dir
+        # The inner queue limits the polls of a whole quota directory. The outer one lets only one waiter for each file
+        # into it, so that many waiters for one file do not delay the waiter for another.
+        async with self._polls_by_file.turn(waiter.ino):
+            await self._polls_by_quota_dir.pause(waiter.quota_dir, _POLL_INTERVAL)
 
     async def _try_acquire(self, ino: int, handle: int, lock: FileLock) -> bool:
         with suppress(BlockingIOError):
@@ -188,13 +197,12 @@ class LockManager:
         The caller holds the file's `releasing` mutex until it has removed the handle, so that exactly one release is
         the last.
         """
-        # `ever_locked` has the files on which a lock was requested since they were opened. `by_inode` has the handles
-        # of each file, and for each handle the owners that may hold locks through it.
-        if ino not in self._handles.ever_locked or handle not in self._handles.by_inode[ino]:
+        if not self._handles.is_open_on_locked_file(ino, handle):
             return
         await self._flush(ino)
-        owners = list(self._handles.by_inode[ino][handle])
-        last = len(self._handles.by_inode[ino]) == 1
+        owners_by_handle = self._handles.by_inode[ino]
+        owners = list(owners_by_handle[handle])
+        last = len(owners_by_handle) == 1
         # The last close is reported even without owners. It ends a delegation, and lets the mount write to the file
         # again if it lost a lock to another mount while its session had expired.
         if owners or last:

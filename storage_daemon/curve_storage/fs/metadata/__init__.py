@@ -8,6 +8,7 @@ Each command gets a fresh `Partition`, which buffers its changes. If the command
 
 - `commands`, `queries`: the entry points. Requests are passed to the modules in `ops`, commands by way of `dispatch`.
 - `partition`, `state`, `keys`: one request's view of the store, the partition's own state, and the key layout.
+- `promises`: the parts of a quota that are set aside for mounts.
 - `sessions`: exactly-once execution of a mount's commands.
 - `dump_import`: the logic of `curve fs import`.
 - `consistency`, `space_check`: the logic of `curve fs fsck`. `traversal` reads whole partitions, for it and others.

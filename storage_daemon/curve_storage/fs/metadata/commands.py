@@ -164,6 +164,7 @@ def _run_for_session(
         result = cached_reply
     else:
         _end_overdue_state(session, command, was_silent=was_silent)
+        # Keep a copy, so that a failure undoes the command's changes to the session too.
         session_before = replace(session, journals=dict(session.journals))
         try:
             reply = dispatch.run_session_command(stored, partition, session, header.session, command)

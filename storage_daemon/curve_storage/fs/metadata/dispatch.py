@@ -184,7 +184,7 @@ def _block_on_own_journals(
         return
     unreleased_lease_ids = session.journals.keys()
     # The lease record serves only to name the holder in the conflict.
-    partition.unreturned = dict.fromkeys(unreleased_lease_ids, InodeLease(session_id, quota_dir=0))
+    partition.unreleased_leases = dict.fromkeys(unreleased_lease_ids, InodeLease(session_id, quota_dir=0))
 
 
 def _check_may_change(partition: Partition, session: sessions.MountSession, session_id: int, command: Command) -> None:

@@ -1,8 +1,8 @@
 """Fill a new partition from a dump. The partition's state is in the last page, so it exists only once complete.
 
-A dump is a copy of a partition's keys and values, without the contents of files. `fs.admin.dump` imports it as a new
-file system: it copies the objects, and then sends the pairs in several commands, the *pages*. `partition.exists`
-becomes true when the STATE key is stored.
+A dump is a copy of a partition's keys and values, without the contents of files. `fs.admin.dump_importer` imports it
+as a new file system: it copies the objects, and then sends the pairs in several commands, the *pages*.
+`partition.exists` becomes true when the STATE key is stored.
 
 Each import has an ID, its `attempt`. The first page stores that under the IMPORT key, so that the pages of two imports
 are never mixed.

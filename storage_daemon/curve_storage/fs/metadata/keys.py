@@ -159,6 +159,11 @@ def position_of(found: bytes) -> int:
     return position
 
 
+def listed_entry(value: bytes) -> tuple[int, bytes]:
+    """Return the inode number and the name in the value of a POSITION key."""
+    return int.from_bytes(value[:8]), value[8:]
+
+
 def chunk_of(found: bytes) -> int:
     """Return the chunk number in a SLICE key."""
     _ino, chunk = unpack(found, 2)

@@ -1,19 +1,19 @@
 """One request's transactional view of a partition: its changes take effect together or not at all.
 
-A `Partition` reads from the key-value store and buffers every write. It also keeps the books that all operations share:
-it checks write leases when an inode is read, charges the quotas, and updates the space usage. `changes` returns the
-result for the caller to store. A request that fails just drops its `Partition`.
+Each request gets a new `Partition`, which reads from the key-value store and buffers every write. An operation in `ops`
+typically gets an inode with `inode`, changes it in place, and calls `mark_changed` and `charge_quota`. The caller then
+stores the result of `changes`. If the operation calls `fail` instead, the caller just drops the `Partition`.
 
-A *write lease* is one mount's temporary, exclusive right to change certain inodes locally. It sends those changes
-later, from its *journal*. Each inode stores the ID of its last lease, which is live while `PartitionState.leases` has
-that ID. A *session* is the record of one mount.
+Reading an inode checks its *write lease*, one mount's temporary, exclusive right to change certain inodes locally. The
+mount, identified by its *session* ID, sends those changes later from its *journal*. Each inode stores the ID of its
+last lease, which is live while `PartitionState.leases` has that ID.
 
-Part of a quota can be *promised* to mounts for changes that they have acknowledged but not yet sent: as the *share* of
-a lease, or as a *reservation* for *staged* writes, which are still only on the mount's disk. Other requests cannot use
-that part.
+Three separate totals are kept for each quota directory:
 
-Quotas and space usage are separate books. A quota counts only the files that have a name or are open. The space usage
-counts all stored bytes, including overwritten and deleted data and what snapshots keep.
+    Total           What it counts                                         Updated by
+    quota usage     the files that have a name or are open                 the operation, with `charge_quota`
+    deleted files   all other files, until garbage collection              `store_inodes` and `delete_inode`
+    space usage     all stored bytes, also overwritten and deleted ones    the same two, and the operation
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from typing import Any, Final, NoReturn, Protocol
 import msgspec
 
 from curve_storage.errors import InvalidArgument
-from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.state import InodeLease, PartitionState, Reservation
+from curve_storage.fs.metadata import keys, promises
+from curve_storage.fs.metadata.state import InodeLease, PartitionState
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import (
     INO_BITS,
@@ -112,12 +112,11 @@ class Partition:
         stale_names: The inodes whose names other mounts must stop caching.
         ended_leases: The quota directories in which the request has ended a lease.
         space_changes: What the request adds to the space usage, by quota directory.
-        lease: The lease that new inodes belong to, or 0.
-        unreturned: The calling mount's own leases whose journals are outstanding. They cause a conflict even if they
-            have expired, because a command that overtook such a journal would get it rejected.
-        reserving_session: The session whose quota reservation this request may use, or 0.
-        removes_xattrs: Whether the request has removed an extended attribute. An inode that uses no space now may then
-            have used some before.
+        removes_xattrs: Whether the request has removed an extended attribute. See `_count_space`.
+        lease: While a journal is applied, the ID of its lease, to which new inodes belong. Otherwise 0.
+        unreleased_leases: The leases whose journals the calling mount has yet to finish. They cause a conflict even if
+            they have expired, because a command that overtook such a journal would get it rejected.
+        reserving_session: The session whose quota reservation (see `promises`) this request may use, or 0.
     """
 
     def __init__(
@@ -134,7 +133,7 @@ class Partition:
         self.lease = 0
         self.reserving_session = 0
         self.removes_xattrs = False
-        self.unreturned: Mapping[int, InodeLease] = {}
+        self.unreleased_leases: Mapping[int, InodeLease] = {}
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
         self.inodes: dict[int, Inode] = {}
@@ -210,20 +209,17 @@ class Partition:
         """Raise LeaseConflictError if another mount has leased an inode. If its lease has ended, clear the ID."""
         if self._bypass_session is BYPASS_ALL_LEASES:
             return
-        if (lease := self.state.leases.get(inode.lease) or self.unreturned.get(inode.lease)) is None:
+        lease = self.state.leases.get(inode.lease) or self.unreleased_leases.get(inode.lease)
+        if lease is None:
             inode.lease = 0
             # Store the cleared lease ID, so that a late journal of the expired lease can no longer change the inode.
             self.put(keys.key(keys.INODE, inode.ino), encode(inode))
         elif lease.session != self._bypass_session:
             raise LeaseConflictError(inode.lease, lease, inode.ino)
 
-    def leases_in(self, quota_dir: int) -> dict[int, InodeLease]:
-        """Return the live leases in a quota directory, or those in the whole file system if `quota_dir` is 0."""
-        return {number: each for number, each in self.state.leases.items() if quota_dir in (0, each.quota_dir)}
-
     def require_no_leases(self, quota_dir: int) -> None:
         """Raise LeaseConflictError if a mount holds a lease in the quota directory, or anywhere if `quota_dir` is 0."""
-        for number, lease in self.leases_in(quota_dir).items():
+        for number, lease in promises.leases_in(self.state, quota_dir).items():
             raise LeaseConflictError(number, lease)
 
     def allocate_ino(self, chosen: int) -> int:
@@ -271,35 +267,6 @@ class Partition:
         """Return whether the inode belongs to a quota directory that has been deleted."""
         return bool(inode.quota_dir) and self.get(keys.key(keys.QUOTA_DIR, inode.quota_dir)) is None
 
-    def reservations_in(self, quota_dir: int) -> list[Reservation]:
-        """Return the quota reservations in a quota directory, or those in the whole file system if `quota_dir` is 0."""
-        return [each for each in self.state.reservations if quota_dir in (0, each.quota_dir)]
-
-    def reservation(self, session: int, quota_dir: int) -> Reservation | None:
-        """Return the quota that a mount has reserved in exactly this quota directory, or None."""
-        for each in self.state.reservations:
-            if each.session == session and each.quota_dir == quota_dir:
-                return each
-        return None
-
-    def unpromised_bytes(self, ino: int) -> int:
-        """Return the free bytes of a quota directory that are not set aside for any mount's lease or reservation.
-
-        Returns MAX_INT64 if no byte quota applies.
-        """
-        free = MAX_INT64
-        quota_dir = self.get_quota_dir(ino)
-        # Nothing can be promised in a quota directory that is deleted, is in the trash or may not grow.
-        if ino and (quota_dir is None or quota_dir.in_trash or self.has_too_much_deleted(quota_dir)):
-            return 0
-        # The limits of both the file system, which has the number 0, and the quota directory apply.
-        for usage, within in [(self.state.usage, 0), *([(quota_dir.usage, ino)] if quota_dir else [])]:
-            if usage.max_bytes:
-                promised = sum([each.bytes - each.used_bytes for each in self.leases_in(within).values()])
-                promised += sum([each.bytes for each in self.reservations_in(within)])
-                free = min(free, usage.max_bytes - usage.bytes - promised)
-        return free
-
     def charge_quota(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
         """Add bytes and files, which may be negative, to the quotas that apply to an inode.
 
@@ -307,7 +274,8 @@ class Partition:
             OSError: ENOSPC if `checked` and a quota is exceeded; ESTALE for growth in a deleted quota directory.
             LeaseConflictError: The change needs space that is promised to a lease or a reservation.
         """
-        if size > 0 and self.reserving_session and self._use_reservation(inode.quota_dir, size):
+        session = self.reserving_session
+        if size > 0 and session and promises.use_reservation(self.state, session, inode.quota_dir, size):
             # The limits were checked when the reservation was made.
             checked = False
         if inode.quota_dir:
@@ -324,49 +292,47 @@ class Partition:
             # A quota directory in the trash no longer counts towards the file system's quota.
             if quota_dir.in_trash:
                 return
-        self._charge(self.state.usage, 0, size, files, checked)
-
-    def _use_reservation(self, quota_dir: int, size: int) -> bool:
-        """Take up to `size` bytes from the reservation of `reserving_session`, and return whether it had them all."""
-        reserved = self.reservation(self.reserving_session, quota_dir)
-        if reserved is None:
-            return False
-        is_covered = size <= reserved.bytes
-        reserved.bytes = max(0, reserved.bytes - size)
-        return is_covered
+        self._charge(self.state.usage, promises.WHOLE_FILESYSTEM, size, files, checked)
 
     def _check_may_grow(self, quota_dir: QuotaDirectory, size: int, files: int) -> None:
         """Fail if a quota directory would grow although it is in the trash, or has too many deleted files."""
         if quota_dir.in_trash and (size > 0 or files > 0):
             fail(errno.ESTALE)
-        # Writes that a mount has already acknowledged must not fail. Under a byte limit, they have a reservation and do
-        # not get here. Without one they cannot be told from other writes, so there only new files are refused.
+        # A write that a mount has already acknowledged must not fail. Under a byte limit, it has a reservation and is
+        # not checked. Without a limit there are no reservations, so any write may be such a one.
         may_be_refused = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0)
         if may_be_refused and self.has_too_much_deleted(quota_dir):
             fail(errno.ENOSPC)
 
     def _charge(self, usage: QuotaUsage, quota_dir: int, size: int, files: int, checked: bool) -> None:
-        """Add to the usage of one quota and, if `checked`, enforce its limits. `quota_dir` is 0 for the file system."""
+        """Add to the usage of one quota and, if `checked`, enforce its limits."""
         usage.bytes += size
         usage.files += files
-        if checked and size > 0 and usage.bytes > MAX_QUOTA_USAGE:
+        if checked:
+            self._check_limits(usage, quota_dir, adds_bytes=size > 0, adds_files=files > 0)
+
+    def _check_limits(self, usage: QuotaUsage, quota_dir: int, *, adds_bytes: bool, adds_files: bool) -> None:
+        """Raise if a quota's new usage exceeds its limits, or takes a part that is promised to a mount.
+
+        A limit applies only to a figure that has grown, so that a request can always reduce an exceeded quota's usage.
+        """
+        if adds_bytes and usage.bytes > MAX_QUOTA_USAGE:
             fail(errno.ENOSPC)
-        # This is what remains after the change. A limit applies only to a figure that grows, so that a request can
-        # always reduce the usage of an exceeded quota.
-        free_bytes = usage.max_bytes - usage.bytes if size > 0 and usage.max_bytes else MAX_INT64
-        free_files = usage.max_files - usage.files if files > 0 and usage.max_files else MAX_INT64
-        if not checked or free_bytes == free_files == MAX_INT64:
+        free_bytes = usage.max_bytes - usage.bytes if adds_bytes and usage.max_bytes else MAX_INT64
+        free_files = usage.max_files - usage.files if adds_files and usage.max_files else MAX_INT64
+        no_limit_applies = free_bytes == free_files == MAX_INT64
+        if no_limit_applies:
             return
-        shares = self.leases_in(quota_dir).values()
-        free_bytes -= sum(each.bytes - each.used_bytes for each in shares)
-        free_files -= sum(each.files - each.used_files for each in shares)
-        if free_bytes < 0 or free_files < 0:
-            # Leases may not need all of their shares, so have them recalled before failing.
+        leased = promises.unused_shares(self.state, quota_dir)
+        if free_bytes < leased.bytes or free_files < leased.files:
+            # Leases may not need all that is promised to them, so have them recalled before failing.
             self.require_no_leases(quota_dir)
             fail(errno.ENOSPC)
-        if free_bytes < sum([each.bytes for each in self.reservations_in(quota_dir)]):
+        if free_bytes < leased.bytes + promises.reserved_bytes(self.state, quota_dir):
             # The change would fit without the reservations. The lease ID 0 tells the client to recall them.
             raise LeaseConflictError(0, InodeLease(0, quota_dir), quota_dir)
+
+    # ---- Deleted files
 
     def _count_deleted(self, inode: Inode, size: int | None) -> None:
         """Update the totals of unlinked inodes that await garbage collection in the inode's quota directory.
@@ -384,9 +350,9 @@ class Partition:
         """Return whether so many deleted files await garbage collection in a quota directory that it may not grow."""
         if quota_dir is None or not quota_dir.has_too_much_deleted():
             return False
-        # Deleted files may exceed the quota by a fixed allowance. Those in the trash cannot be collected for days, so
-        # check again without their bytes, up to the size of the quota.
-        return quota_dir.has_too_much_deleted(min(self.space(quota_dir.ino).trash, quota_dir.usage.max_bytes))
+        # Files in the trash are meant to stay for days, so check again without them, up to the size of the quota.
+        tolerated_trash = min(self.space(quota_dir.ino).trash, quota_dir.usage.max_bytes)
+        return quota_dir.has_too_much_deleted(exempt_bytes=tolerated_trash)
 
     # ---- Space usage
 
@@ -411,7 +377,8 @@ class Partition:
         """
         # `version` counts the changes of the content, and `last_slice_seq` the slices that were ever added.
         has_content = inode.last_slice_seq > 0 or inode.version > 0 or len(inode.preallocated) > 0
-        # Other inodes used no space before and use none now, so their stored version need not be read.
+        # An inode without content, attributes or a link target uses no space. It used none before either, unless its
+        # last attribute has just been removed. Skipping it saves reading its stored version.
         if has_content or inode.xattr_bytes or inode.target or self.removes_xattrs:
             change = self.space_change(inode.quota_dir)
             if not deleted:
@@ -420,6 +387,7 @@ class Partition:
                 change.add(stored.space, -1)
 
     def _add_space(self, quota_dir: int | None, change: SpaceUsage) -> None:
+        """Add to the stored space usage of a quota directory or, with None, to that of the whole partition."""
         usage = self.space(quota_dir)
         usage.add(change)
         if usage == _NO_SPACE_USED:

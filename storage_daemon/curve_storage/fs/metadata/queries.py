@@ -299,11 +299,10 @@ def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
     start = keys.key(keys.POSITION, query.ino, query.after + 1)
     end = keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
-        # A value of the listing index is the entry's inode number, followed by its name.
-        ino = int.from_bytes(value[:8])
+        ino, name = keys.listed_entry(value)
         # The inode of a referral is in another partition, so the client gets only its number.
         inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
-        reply.entries.append(ListedEntry(value[8:], keys.position_of(key), inode))
+        reply.entries.append(ListedEntry(name, keys.position_of(key), inode))
         size += len(inode.target)
         if size > _MAX_REPLY_BYTES:
             return reply

@@ -54,7 +54,8 @@ class MountSession(msgspec.Struct, array_like=True):
         generation: The generation of the newest data process that has sent a command.
         low: The lowest sequence number whose reply that process may still need.
         last_seen: The time of the mount's last command, on the partition's clock.
-        replies: Cached replies by request ID or, for commands without one, by the negated sequence number.
+        replies: The cached replies by request ID. Lease conflicts, and replies to commands without such an ID, are
+            cached by sequence number instead (see `_number_key`).
         ended: Whether the mount has ended. The record is kept so that no delayed command takes effect.
         journals: The number of applied journal entries for each lease. It is kept until the mount releases the lease,
             even if the lease has expired.
@@ -117,24 +118,29 @@ class MountSession(msgspec.Struct, array_like=True):
 
     def on_command(self, header: RequestHeader, clock: int) -> bytes | None:
         """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
+        self._record_arrival(header, clock)
+        # Look the command up first, because pruning may remove its reply.
+        same_number = self._find_by_number(header)
+        same_request = self.replies.get(header.request_id) if header.request_id else None
+        self.replies = {key: each for key, each in self.replies.items() if self._is_needed(key, each, header)}
+        if same_number is not None:
+            return same_number.reply
+        if same_request is not None:
+            # The reply may be to an earlier process. Store it as one to this process, so that it is kept for this one.
+            self.cache_reply(header, same_request.reply)
+            return same_request.reply
+        return None
+
+    def _record_arrival(self, header: RequestHeader, clock: int) -> None:
         # `rejection` has ruled out older generations. A newer one restarts the numbering, so `low` may fall.
         self.low = max(self.low, header.low) if header.generation == self.generation else header.low
         self.generation = header.generation
         self.last_seen = clock
-        # Look the replies up before the cache is pruned, which may remove them.
-        cached = self.replies.get(_cache_key(header))
-        # The reply that another mount's lease has blocked the command is cached only under the sequence number, even
-        # if the command has a request ID (see `cache_conflict`).
-        same_attempt = self.replies.get(-header.number)
-        self.replies = {key: each for key, each in self.replies.items() if self._is_needed(key, each, header)}
-        if same_attempt is not None and same_attempt.generation == header.generation:
-            return same_attempt.reply
-        # Each process restarts the numbering, so only a request ID identifies a command of an earlier one.
-        if cached is None or (not header.request_id and cached.generation != header.generation):
-            return None
-        # Store it again under this attempt's generation and number, so that it is kept until this process has it.
-        self.cache_reply(header, cached.reply)
-        return cached.reply
+
+    def _find_by_number(self, header: RequestHeader) -> CachedReply | None:
+        """Return the reply that is cached under a command's sequence number, if it was for the same process."""
+        cached = self.replies.get(_number_key(header))
+        return cached if cached is not None and cached.generation == header.generation else None
 
     def _is_needed(self, key: int, cached: CachedReply, header: RequestHeader) -> bool:
         """Return whether the data process that sent `header` may still ask for a cached reply."""
@@ -145,7 +151,8 @@ class MountSession(msgspec.Struct, array_like=True):
         return has_request_id and not header.settled
 
     def cache_reply(self, header: RequestHeader, reply: bytes) -> None:
-        self.replies[_cache_key(header)] = CachedReply(header.generation, header.number, reply)
+        key = header.request_id or _number_key(header)
+        self.replies[key] = CachedReply(header.generation, header.number, reply)
 
     def cache_conflict(self, header: RequestHeader, reply: bytes) -> None:
         """Cache a lease conflict under the command's sequence number only.
@@ -175,8 +182,9 @@ _decode_open: Final = msgspec.msgpack.Decoder(OpenSession).decode
 decode: Final = msgspec.msgpack.Decoder(MountSession).decode
 
 
-def _cache_key(header: RequestHeader) -> int:
-    return header.request_id or -header.number
+def _number_key(header: RequestHeader) -> int:
+    """Return the key in `MountSession.replies` for a sequence number. It is negated to tell it from a request ID."""
+    return -header.number
 
 
 def load(partition: Partition, session: int) -> MountSession:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import (
+    captured_slices,
     sharing,
     slices,
     snapshot_pages,
@@ -83,7 +84,7 @@ class SpaceCheck:
 
     def count_captured(self, key: bytes, value: bytes) -> Iterator[Problem]:
         """Count the hold on a captured slice. NOT_HELD marks a slice that is newer than the snapshot, and has none."""
-        if value != sharing.NOT_HELD:
+        if value != captured_slices.NOT_HELD:
             # The key has its letter and the snapshot's ID of 8 bytes, followed by the key of the shared record.
             yield from self._count_holds([key[9:]])
 

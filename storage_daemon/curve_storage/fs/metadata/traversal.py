@@ -81,7 +81,8 @@ def iter_needed_slices(partition: Partition) -> Iterator[FoundSlice]:
 
 def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
     """Return one path for each of these inodes that is reachable from the root. Scans all entries twice."""
-    # Only directories record their parent, and no inode records its name.
+    # Only directories record their parent, and no inode records its name. So the first scan finds the parents of the
+    # given inodes, from which all ancestors follow, and the second finds the names of those.
     places = _find_entries(partition, inos)
     ancestors: set[int] = set()
     for ino, _ in places.values():
@@ -106,11 +107,11 @@ def _find_entries(partition: Partition, inos: set[int]) -> dict[int, tuple[int, 
     if not inos:
         return {}
     found = {}
-    # A POSITION key starts with the directory. Its value is the entry's inode number, followed by the name.
     for key, value in iter_pairs(partition, keys.POSITION):
-        ino = int.from_bytes(value[:8])
+        ino, name = keys.listed_entry(value)
         if ino in inos:
-            found[ino] = leading_number(key), value[8:]
+            parent = leading_number(key)
+            found[ino] = parent, name
     return found
 
 

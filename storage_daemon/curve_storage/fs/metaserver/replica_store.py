@@ -77,6 +77,20 @@ class MetadataReplicaFactory:
             self._close(path)
 
 
+def _pressure(used: int, capacity: int, allowance: int) -> int:
+    """Return the percentage that is used of the disk's *margin*, which is normally the last 15% of its capacity.
+
+    For example, if the margin is 15 GiB and 6 GiB are left, the pressure is 60.
+    """
+    # A healthy boot disk often has only the allowance left, which can be far less than 15% of large replicas. It must
+    # not count as nearly full, so the margin is at most half of the allowance.
+    margin = min(capacity * (100 - NEARLY_FULL_PERCENT) // 100, allowance // 2)
+    if not margin:
+        return 0
+    percent_left = 100 * (capacity - used) // margin
+    return max(0, 100 - percent_left)
+
+
 class MetaStore:
     """The capacity and health of a metaserver's disk. Implements the protocol in `replica_server.store`.
 
@@ -120,11 +134,7 @@ class MetaStore:
         self.lacks_headroom = self.is_node_disk and not room
         self.full = free < self._reserve or self.lacks_headroom
         self.capacity = self.used + max(0, min(room, free - self._reserve))
-        # The disk is nearly full within the last `margin` bytes, normally 15% of the capacity. If that is 15 GiB and 6
-        # GiB are left, the pressure is 60. A healthy boot disk often has only the allowance left, which can be far less
-        # than 15% of large replicas, so there the margin is at most half of the allowance.
-        margin = min(self.capacity * (100 - NEARLY_FULL_PERCENT) // 100, allowance // 2)
-        self.pressure = max(0, 100 - 100 * (self.capacity - self.used) // margin) if margin else 0
+        self.pressure = _pressure(self.used, self.capacity, allowance)
 
     def usage(self) -> DiskUsage:
         state, message = self._disk.state()

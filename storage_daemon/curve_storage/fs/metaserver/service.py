@@ -65,6 +65,8 @@ log = logs.get("metaserver")
 
 
 class _Group(msgspec.Struct):
+    """The body of a GET_LEADER request: the copyset's Raft group ID."""
+
     group: int
 
 

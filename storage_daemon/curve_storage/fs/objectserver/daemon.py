@@ -24,6 +24,7 @@ from curve_storage.fs.objectserver.directory_backend import DirectoryBackend
 from curve_storage.fs.objectserver.failover import FailoverBackend
 from curve_storage.fs.objectserver.service import ObjectService, StorageBackend
 from curve_storage.model.cluster_clock import ClusterClock
+from curve_storage.objectstore.api import StoreSpace
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.telemetry import logs, metrics
@@ -91,14 +92,7 @@ class ObjectServer:
             active.set_function(lambda: backend.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
-        space_gauges = (
-            metrics.gauge("curve_objectserver_disk_capacity_bytes", "Total space for objects"),
-            metrics.gauge("curve_objectserver_disk_free_bytes", "Free space for objects"),
-            metrics.gauge("curve_objectserver_disk_limit_bytes", "Capacity up to which the store can grow"),
-        )
-        # The gauges are in the order of the fields of `StoreSpace`.
-        for index, gauge in enumerate(space_gauges):
-            gauge.set_function(partial(_space, backend, index))
+        _export_space(backend)
         host, port = split_address(config.http)
         # A restart does not help against the outage of a volume's cluster, so only a directory can fail liveness.
         liveness = disk.health_problem if disk is not None else lambda: None
@@ -141,6 +135,16 @@ class ObjectServer:
         await self._closing.aclose()
 
 
-def _space(backend: StorageBackend, index: int) -> float:
-    space = backend.space()
-    return math.nan if space is None else space[index]
+def _export_space(backend: StorageBackend) -> None:
+    """Create the gauges for the store's space. They are NaN while this server does not know it."""
+
+    def read(field: Callable[[StoreSpace], int]) -> float:
+        space = backend.space()
+        return math.nan if space is None else field(space)
+
+    capacity = metrics.gauge("curve_objectserver_disk_capacity_bytes", "Total space for objects")
+    capacity.set_function(lambda: read(lambda space: space.total))
+    free = metrics.gauge("curve_objectserver_disk_free_bytes", "Free space for objects")
+    free.set_function(lambda: read(lambda space: space.free))
+    limit = metrics.gauge("curve_objectserver_disk_limit_bytes", "Capacity up to which the store can grow")
+    limit.set_function(lambda: read(lambda space: space.limit))

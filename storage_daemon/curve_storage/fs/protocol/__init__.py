@@ -9,6 +9,6 @@ slices. This package does no I/O of its own.
 - `requests`: the commands and queries that clients send to a partition, and their replies.
 - `snapshots`: the records of snapshots, and the items in which they store directory trees.
 - `store_table`: the list of a file system's object stores, and the rules for changing it.
-- `dump_format`: the `CURVEFS` file format, for metadata dumps and Raft snapshots.
+- `dump_format`: the `CURVEFS` file format, for metadata dumps.
 - `warmup`: the requests that `curve fs warmup` sends to a mount.
 """

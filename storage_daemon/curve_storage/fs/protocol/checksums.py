@@ -30,7 +30,10 @@ def is_range_intact(
 ) -> bool:
     """Return whether `data` is what a slice with these checksums and this length has at the offset `start`.
 
-    If the data begins or ends within a piece, `before` and `after` must be the CRC32C of the rest of that piece.
+    If the data begins or ends within a piece, `before` and `after` must be the CRC32C of the rest of that piece:
+
+        |        piece        |        piece        |        piece        |
+        | before |                     data                     |  after  |
     """
     end = start + len(data)
     # The first `head` bytes complete the piece in which the data begins.
@@ -38,8 +41,9 @@ def is_range_intact(
     sums = [crc32c(data[:head], before, gil_release_mode=0)]
     if len(data) > head:
         sums += compute_checksums(data[head:])
+    # The last piece ends at the next multiple of PIECE_SIZE, or with the slice.
     if (missing := min(-end % PIECE_SIZE, length - end)) > 0:
-        # CRC32C is affine, so it can be continued over zeros in place of the missing bytes, and corrected afterwards.
+        # For as many zeros as `rest` has bytes, crc(data + rest) == crc(data + zeros) ^ crc(zeros) ^ crc(rest).
         zeros = _ZEROS[:missing]
         sums[-1] = crc32c(zeros, sums[-1], gil_release_mode=0) ^ crc32c(zeros, gil_release_mode=0) ^ after
     return checksums.startswith(struct.pack(f"<{len(sums)}I", *sums), start // PIECE_SIZE * 4)

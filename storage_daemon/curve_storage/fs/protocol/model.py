@@ -7,6 +7,10 @@ A file's content is a list of *slices*, each of which records one write. Objects
 remains stored, as *hidden* data, until *compaction* rewrites the slices. *Garbage collection* later deletes the objects
 of removed slices and of deleted files.
 
+For example, an application writes 10 MiB and then overwrites the first 4 MiB. The `Inode` now has two `Slice` records,
+whose `SliceObjects` store 14 MiB. The file takes 10 MiB of its quota (`QuotaUsage`), and `SpaceUsage` counts 10 MiB as
+live and 4 MiB as hidden.
+
 A *session* is the record of one mount or maintenance process. A *lease* lets a mount change inodes locally, and send
 the changes later from its *journal*. The *partition's clock* counts milliseconds, and only commands advance it. A
 *tenant* is usually a namespace.
@@ -22,6 +26,8 @@ from msgspec import Meta
 
 from curve_storage.units import KiB, MiB
 
+# ---- Inode numbers
+
 ROOT_INO: Final = 1
 INO_BITS: Final = 44
 """An inode number is the partition number shifted left by this many bits, plus a counter. It is never reused."""
@@ -29,6 +35,9 @@ MAX_PARTITIONS: Final = 64
 """The maximum number of metadata partitions of one file system."""
 MAX_INT64: Final = (1 << 63) - 1
 """The upper limit for a file's size and for every other number in a request."""
+
+# ---- File data
+
 CHUNK_SIZE: Final = 64 * MiB
 """Files are divided into chunks of this many bytes. A slice never crosses a chunk boundary."""
 OBJECT_SIZE: Final = 4 * MiB
@@ -53,6 +62,9 @@ MAX_JOURNALED_DATA: Final = 256 * KiB
 """The most bytes of object data that one command may contain. See `fs.client.write_behind.small_files`."""
 TOLERATED_HIDDEN_PERCENT: Final = 4
 """Hidden data up to this percentage of the visible data is not worth rewriting a chunk."""
+
+# ---- Names and attributes
+
 MAX_NAME_LENGTH: Final = 255
 MAX_SYMLINK_LENGTH: Final = 4095
 """The longest target of a symbolic link, in bytes."""
@@ -65,8 +77,6 @@ XATTR_OVERHEAD: Final = 32
 MAX_LINKS: Final = 65000
 MAX_PREALLOCATED_RANGES: Final = 128
 """The maximum number of separate preallocated ranges in one file."""
-MAX_QUOTA_USAGE: Final = 1 << 56
-"""The most bytes that a partition charges even without a quota. Preallocation could otherwise overflow its counters."""
 FIRST_POSITION: Final = 1 << 62
 """The listing position of a directory's first entry.
 
@@ -74,12 +84,10 @@ Later entries get lower positions, while listings proceed upwards. A listing the
 created after it started, and always terminates.
 """
 
-Number = Annotated[int, Meta(ge=0, le=MAX_INT64)]
-PartitionTotal = Annotated[int, Meta(ge=0, le=MAX_INT64 // MAX_PARTITIONS)]
-Uint32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
-Time = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
-Ranges = tuple[tuple[Number, Number], ...]
-"""Sorted (start, end) byte ranges of a file that neither overlap nor touch."""
+# ---- Quotas and space
+
+MAX_QUOTA_USAGE: Final = 1 << 56
+"""The most bytes that a partition charges even without a quota. Preallocation could otherwise overflow its counters."""
 DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
@@ -87,25 +95,39 @@ DELETED_FILES_ALLOWANCE: Final = 4_000_000
 METADATA_BYTES_PER_FILE: Final = 256
 """The typical size on a metaserver of an inode with its directory entry, if the name is not long."""
 _SHORT_NAME_LENGTH: Final = 32
+"""METADATA_BYTES_PER_FILE covers a name of up to this many bytes."""
+# The typical sizes on a metaserver of a slice, of its `SliceObjects` and of a preallocated range.
 _SLICE_RECORD_BYTES: Final = 44
 _OBJECTS_RECORD_BYTES: Final = 20
 _RANGE_BYTES: Final = 12
 
+# ---- Field types, whose bounds are checked when a message is decoded
+
+Number = Annotated[int, Meta(ge=0, le=MAX_INT64)]
+PartitionTotal = Annotated[int, Meta(ge=0, le=MAX_INT64 // MAX_PARTITIONS)]
+"""A figure of one partition, which is small enough that the sum over all partitions is a `Number`."""
+Uint32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
+Time = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
+Ranges = tuple[tuple[Number, Number], ...]
+"""Sorted (start, end) byte ranges of a file that neither overlap nor touch."""
+
 
 def partition_ino_of(ino: int) -> int:
     """Return the inode number that stands for the partition of an inode. For partition 0, that is ROOT_INO."""
-    return ino >> INO_BITS << INO_BITS | ROOT_INO
+    partition = ino >> INO_BITS
+    return (partition << INO_BITS) | ROOT_INO
 
 
 def encrypted_size(length: int) -> int:
     """Return the bytes that `length` bytes take when they are encrypted."""
-    return length + TAG_BYTES * -(-length // ENCRYPTION_UNIT)
+    units = (length + ENCRYPTION_UNIT - 1) // ENCRYPTION_UNIT
+    return length + TAG_BYTES * units
 
 
 def long_name_bytes(name: bytes) -> int:
     """Return the metadata bytes that a long file name is charged in addition to the fixed amount for each file.
 
-    The excess length counts twice, because both a directory and the trash store each name twice.
+    The excess length counts twice, because each name is stored in its entry and again in an index.
     """
     return 2 * max(0, len(name) - _SHORT_NAME_LENGTH)
 
@@ -122,7 +144,9 @@ def is_valid_preallocation(ranges: Ranges) -> bool:
     can then still preallocate anywhere, by extending the preceding range or, if there is none, by starting at 0.
     """
     bounds = [bound for each in ranges for bound in each]
-    return sum(low > 0 for low, _ in ranges) < MAX_PREALLOCATED_RANGES and bounds == sorted(set(bounds))
+    bounds_strictly_rise = bounds == sorted(set(bounds))
+    ranges_after_offset_0 = sum(low > 0 for low, _ in ranges)
+    return bounds_strictly_rise and ranges_after_offset_0 < MAX_PREALLOCATED_RANGES
 
 
 class SpaceUsage(msgspec.Struct, array_like=True):
@@ -137,6 +161,9 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         garbage    Objects of removed slices that await deletion.
         held       Data that the directory's files no longer have, and that snapshots refer to.
         lent       Data that the directory's files no longer have, and that only clones refer to.
+
+    For example, deleting a file moves its bytes from `live` to `trash`, and purging it moves them to `unlinked`. When
+    its inode is removed they become `garbage`, or `held` if a snapshot refers to them.
 
     These describe parts of the same data again. Data that several directories share is charged to one, its *owner*.
 
@@ -216,7 +243,17 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
 
 class Inode(msgspec.Struct, array_like=True):
-    """The attributes of a file, directory, symbolic link or special file."""
+    """The attributes of a file, directory, symbolic link or special file.
+
+    A file has several sizes. Take one that was extended to 100 MiB, has 8 MiB preallocated, and has had the same 6 MiB
+    within those written twice:
+
+        size              100 MiB   the length that stat(2) reports
+        stored_bytes       12 MiB   the data of all slices
+        used_bytes          8 MiB   an upper bound on the 6 MiB that can be read
+        allocated_bytes     8 MiB   what `du` reports
+        charged_bytes       8 MiB   what it takes from a quota, which also includes any extended attributes
+    """
 
     ino: int
     mode: int

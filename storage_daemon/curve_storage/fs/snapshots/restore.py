@@ -35,7 +35,7 @@ from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.write_budgets import small_file_limit
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
-from curve_storage.fs.protocol.requests.base import Reply, ReplyT
+from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.requests.quotas import GetQuotaDirectory, GetUsage
 from curve_storage.fs.protocol.requests.restores import AbortRestore, AddRestoredItems, BeginRestore, FinishRestore
@@ -71,6 +71,14 @@ class _Job(NamedTuple):
     target: Target
     tree: SnapshotTree
     origin: str
+
+    @property
+    def max_bytes(self) -> int:
+        return self.tree.usage.max_bytes if self.target.max_bytes is None else self.target.max_bytes
+
+    @property
+    def max_files(self) -> int:
+        return self.tree.usage.max_files if self.target.max_files is None else self.target.max_files
 
 
 def origin_of(kind: SourceKind, name: str, filesystem: str = "") -> str:
@@ -138,7 +146,7 @@ async def fill(
     """
     if not await is_restored(session, target, origin):
         await check_fits(session, target, [tree], copy=True)
-        await _build(session, target, tree, pages, origin, read)
+        await _build(session, _Job(target, tree, origin), pages, read)
 
 
 async def is_restored(session: MaintenanceSession, target: Target, origin: str) -> bool:
@@ -201,7 +209,8 @@ async def _restore_trees(
 ) -> list[str]:
     """Create a quota directory for each tree of a snapshot that is not restored yet, and return their names."""
     main, *others = snapshot.trees
-    if others and target != Target(target.name):
+    has_limits = target.max_bytes is not None or target.max_files is not None
+    if others and has_limits:
         raise InvalidArgument(
             "cannot set limits when several quota directories are restored", todo="Change their quotas afterwards"
         )
@@ -220,59 +229,76 @@ async def _restore_trees(
     await check_fits(into, target, [job.tree for job in jobs], copy=read is not None)
     for job in jobs:
         pages = catalog.read_pages(source.metadata, snapshot, job.tree)
-        await _build(into, job.target, job.tree, pages, job.origin, read)
+        await _build(into, job, pages, read)
     return sorted(job.target.name for job in jobs)
 
 
 async def _build(
-    session: MaintenanceSession,
-    target: Target,
-    tree: SnapshotTree,
-    pages: AsyncIterator[list[TreeItem]],
-    origin: str,
-    read: ObjectReader | None,
+    session: MaintenanceSession, job: _Job, pages: AsyncIterator[list[TreeItem]], read: ObjectReader | None
 ) -> None:
-    """Create one directory. Without `read`, it borrows the objects of a snapshot, in that snapshot's partition."""
+    """Create one quota directory: begin it without a name, add all pages, and then give it its name.
+
+    With `read`, the data of its files is copied. Without, they share (*borrow*) the objects of the snapshot.
+    """
     metadata = session.metadata
-    max_bytes = tree.usage.max_bytes if target.max_bytes is None else target.max_bytes
-
-    def check(reply: ReplyT) -> ReplyT:
-        if reply.errno:
-            error, cause, remedy = _REFUSALS.get(reply.errno, _INVALID_ITEMS)
-            raise error(f"cannot create {target.name!r}: {cause}", where=session.filesystem.name, todo=remedy)
-        return reply
-
-    if read is None:
-        # Each partition counts the references to its own objects, so only that one can share them. Requests are routed
-        # by inode number, whose high bits are the partition's number.
-        partition_ino = tree.partition << INO_BITS
-    else:
-        partition_ino = await partitions.choose(metadata)
-        # Fail early if this process does not see the stores to which the objects will be copied.
-        await session.stores.check_all(session.stores.table.writable)
-    # `top` is the inode number of the new quota directory.
-    (top,) = check(await metadata.execute(partition_ino, BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
+    partition_ino = await _choose_partition(session, job.tree, copy=read is not None)
+    begun = await metadata.execute(partition_ino, BeginRestore(job.tree.inodes), expected=ANY_ERRNO)
+    _raise_if_refused(session, job, begun)
+    (directory_ino,) = begun.inos
     try:
-        # The quota determines how many bytes of small files may be kept in the metadata instead of in objects.
-        copier = None if read is None else ObjectCopier(session, top, read, small_file_limit(max_bytes))
-        async for page in pages:
-            command = AddRestoredItems(top, await copier.copy(page) if copier else page, borrow=copier is None)
-            check(await metadata.execute(top, command, expected=ANY_ERRNO))
-        finish = FinishRestore(
-            top,
-            quotas.encode_name(target.name),
-            int(metadata.clock.wall() * 1e9),
-            max_bytes,
-            tree.usage.max_files if target.max_files is None else target.max_files,
-            _printable(origin),
-        )
-        reply = await _attach(metadata, finish)
-        # A concurrent call may have restored the same source under this name, which counts as success.
-        if reply.errno != errno.EEXIST or not await is_restored(session, target, origin):
-            check(reply)
+        await _add_pages(session, job, directory_ino, pages, read)
+        await _finish(session, job, directory_ino)
     finally:
         # This does nothing if the directory has got its name, even if the reply to that command was lost.
-        await catalog.try_to_release(metadata.execute(top, AbortRestore(top)))
+        await catalog.try_to_release(metadata.execute(directory_ino, AbortRestore(directory_ino)))
+
+
+async def _choose_partition(session: MaintenanceSession, tree: SnapshotTree, *, copy: bool) -> int:
+    """Return an inode number that addresses the new directory's partition. Its high bits are the partition's number."""
+    # Each partition counts the references to its own objects, so only the snapshot's partition can share them.
+    if not copy:
+        return tree.partition << INO_BITS
+    partition_ino = await partitions.choose(session.metadata)
+    # Fail early if this process does not see the stores to which the objects will be copied.
+    await session.stores.check_all(session.stores.table.writable)
+    return partition_ino
+
+
+async def _add_pages(
+    session: MaintenanceSession,
+    job: _Job,
+    directory_ino: int,
+    pages: AsyncIterator[list[TreeItem]],
+    read: ObjectReader | None,
+) -> None:
+    # The quota determines how many bytes of small files may be kept in the metadata instead of in objects.
+    copier = None if read is None else ObjectCopier(session, directory_ino, read, small_file_limit(job.max_bytes))
+    async for page in pages:
+        items = page if copier is None else await copier.copy(page)
+        command = AddRestoredItems(directory_ino, items, borrow=copier is None)
+        _raise_if_refused(session, job, await session.metadata.execute(directory_ino, command, expected=ANY_ERRNO))
+
+
+async def _finish(session: MaintenanceSession, job: _Job, directory_ino: int) -> None:
+    command = FinishRestore(
+        directory_ino,
+        name=quotas.encode_name(job.target.name),
+        time=int(session.metadata.clock.wall() * 1e9),
+        max_bytes=job.max_bytes,
+        max_files=job.max_files,
+        origin=_printable(job.origin),
+    )
+    reply = await _attach(session.metadata, command)
+    # A concurrent call may have restored the same source under this name, which counts as success.
+    if reply.errno == errno.EEXIST and await is_restored(session, job.target, job.origin):
+        return
+    _raise_if_refused(session, job, reply)
+
+
+def _raise_if_refused(session: MaintenanceSession, job: _Job, reply: Reply) -> None:
+    if reply.errno:
+        error, cause, remedy = _REFUSALS.get(reply.errno, _INVALID_ITEMS)
+        raise error(f"cannot create {job.target.name!r}: {cause}", where=session.filesystem.name, todo=remedy)
 
 
 async def _attach(metadata: MetadataClient, command: FinishRestore) -> Reply:

@@ -114,18 +114,7 @@ class TreeReader:
         inodes: dict[int, Inode] = {}
         async for pairs in self._view.read(_ranges(keys.INODE, {each.ino for each in names})):
             inodes.update((keys.first_number(key), decode_inode(value)) for key, value in pairs)
-        pending: deque[_PendingItem] = deque()
-        indexes: dict[int, int] = {}
-        for ino, parent, name in names:
-            if ino not in inodes:
-                raise Corruption(f"cannot take the snapshot: inode {ino} is missing", todo="Run `curve fs fsck`")
-            is_nested_quota_dir = ino != self._top and inodes[ino].quota_dir == ino
-            if ino in self._linked:
-                pending.append(_PendingItem(ino, TreeLink(self._linked[ino], parent, name)))
-            elif not is_nested_quota_dir:
-                indexes[ino] = self._tree.inodes
-                pending.append(_PendingItem(ino, self._add_inode(inodes[ino], parent, name)))
-        self._tree.usage.files += len(pending)
+        pending, indexes = self._assign_indexes(names, inodes)
         # Both `pending` and the slices are sorted by inode number, and are merged so that slices follow their inode
         # directly. A restore then usually stores each inode only once.
         async for pairs in self._view.read(_ranges(keys.SLICE, indexes)):
@@ -147,6 +136,24 @@ class TreeReader:
                 ino = keys.first_number(key)
                 attribute_name = key.removeprefix(keys.key(keys.XATTR, ino))
                 yield TreeXattr(indexes[ino], attribute_name, value)
+
+    def _assign_indexes(
+        self, names: list[_Name], inodes: dict[int, Inode]
+    ) -> tuple[deque[_PendingItem], dict[int, int]]:
+        """Return an item for each name, and the index of each inode that is new to the snapshot, by inode number."""
+        pending: deque[_PendingItem] = deque()
+        indexes: dict[int, int] = {}
+        for ino, parent, name in names:
+            if ino not in inodes:
+                raise Corruption(f"cannot take the snapshot: inode {ino} is missing", todo="Run `curve fs fsck`")
+            is_nested_quota_dir = ino != self._top and inodes[ino].quota_dir == ino
+            if ino in self._linked:
+                pending.append(_PendingItem(ino, TreeLink(self._linked[ino], parent, name)))
+            elif not is_nested_quota_dir:
+                indexes[ino] = self._tree.inodes
+                pending.append(_PendingItem(ino, self._add_inode(inodes[ino], parent, name)))
+        self._tree.usage.files += len(pending)
+        return pending, indexes
 
     def _add_inode(self, inode: Inode, parent: int, name: bytes) -> TreeInode:
         index = self._tree.inodes

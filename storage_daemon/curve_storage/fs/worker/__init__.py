@@ -4,7 +4,8 @@ The worker keeps no state, because the metaservers record all pending work. It n
 worker only duplicates some of the work.
 
 - `main`, `config`, `daemon`: the process, which runs one maintainer for each partition of each file system.
-- `maintainer`: the periodic tasks for one partition. `store_tasks` has those for drains and tiering.
+- `maintainer`: schedules the periodic tasks of one partition.
+- `reclaimer`, `bookkeeping`, `store_tasks`: the tasks that free space, keep the books, and drain or tier stores.
 - `chunk_scanner`: finds the chunks that need compaction.
 - `metrics`: the Prometheus metrics.
 """

@@ -1,6 +1,6 @@
 """Run a maintainer for each file system of the cluster.
 
-A *maintainer* is the task that compacts one file system and frees its space. The worker also finishes *key rotations*:
+Here, a *maintainer* is the task that runs `maintain` for one of them. The worker also finishes *key rotations*:
 after the MDS has encrypted a file system's data key with a new master key, it copies that record to the metaservers.
 """
 

@@ -89,8 +89,13 @@ async def record_directories(
         kept = stored.get(directory.ino) or SpaceUsage()
         # These are in the order of _CLAIM_GAUGES.
         values = (
-            *(usage.bytes, usage.max_bytes, usage.files, usage.max_files),
-            *(kept.allocated_bytes(usage.files), kept.held_bytes, limit_of(usage.max_bytes, directory.labels)),
+            usage.bytes,
+            usage.max_bytes,
+            usage.files,
+            usage.max_files,
+            kept.allocated_bytes(usage.files),
+            kept.held_bytes,
+            limit_of(usage.max_bytes, directory.labels),
         )
         for gauge, value in zip(_CLAIM_GAUGES, values, strict=True):
             gauge.labels(*labels).set(value)

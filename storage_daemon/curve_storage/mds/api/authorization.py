@@ -132,6 +132,8 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
         if handler is None:
             return None
         on_behalf_header = dict(handler_call_details.invocation_metadata or ()).get(caller_identity.CALLER_KEY)
+        # gRPC names both a handler's function and its factory after the kind of call, such as "unary_stream". The
+        # function is wrapped, because the caller's certificate is available only in the context that it receives.
         streams = handler.request_streaming, handler.response_streaming
         kind = "_".join("stream" if each else "unary" for each in streams)
         behaviour = getattr(handler, kind)

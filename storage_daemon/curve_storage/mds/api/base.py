@@ -80,6 +80,7 @@ class Service:
         """
         term = await self._confirmed_term(context)
         tables = term.context.tables
+        # Giving up the last pool with its volumes also leaves no pool, but those volumes are then really gone.
         if not tables.pools and not any(pool.abandoned for pool in tables.deleted_pools.values()):
             raise Unavailable(
                 "the MDS has no pool: either the cluster is new or etcd has lost its data",

@@ -362,20 +362,20 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
         record = tables.copysets.get(key)
         voters = tuple(report.voters)
         replica = ReplicaReport(
-            report.leader,
-            report.term,
-            report.epoch,
-            record.members if record is not None and record.members == voters else voters,
-            tuple(report.learners),
+            leader=report.leader,
+            term=report.term,
+            epoch=report.epoch,
+            voters=record.members if record is not None and record.members == voters else voters,
+            learners=tuple(report.learners),
             # An unknown state comes from a newer version. Assume that a change is still running.
-            _CHANGES.get(report.change, ChangeState.RUNNING),
-            report.change_error,
-            report.corrupt,
-            tuple(report.unreached),
-            (report.halted, report.halted_ms) if report.halted else None,
-            tuple(report.behind),
-            report.size if report.HasField("size") else None,
-            report.change_progress,
+            change=_CHANGES.get(report.change, ChangeState.RUNNING),
+            change_error=report.change_error,
+            corrupt=report.corrupt,
+            unreached=tuple(report.unreached),
+            halted=(report.halted, report.halted_ms) if report.halted else None,
+            behind=tuple(report.behind),
+            size=report.size if report.HasField("size") else None,
+            change_progress=report.change_progress,
         )
         found.append((key, replica))
     return found

@@ -127,32 +127,38 @@ class FilesystemRegistry:
             )
         location.check(store)
         async with self.lock:
-            known = self._find_by_name(name)
-            if known is not None:
-                self._check_matches(known, store, encrypted=encrypted, key_record=key_record)
-                if known.status == pb.FILESYSTEM_STATUS_READY:
-                    return known
-            if known is None:
+            record = self._find_by_name(name)
+            if record is None:
                 data_key = self._new_data_key(name, key_record) if encrypted else None
-                copysets = self._place_partitions(pool or DEFAULT_META_POOL, (), partitions)
-                with self._allocating_in(copysets):
-                    # IDs start from the wall time in seconds, so that none is issued again after a loss of metadata.
-                    filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.wall_seconds())
-                prefix = f"{name}-{context.rng.getrandbits(64):016x}"
-                known = FilesystemRecord(
-                    id=filesystem_id,
-                    name=name,
-                    store=store,
-                    prefix=prefix,
-                    partitions=copysets,
-                    created_ms=context.now_ms(),
-                    data_key=data_key,
-                )
+                record = await self._new_record(name, store, pool or DEFAULT_META_POOL, partitions, data_key)
+            else:
+                self._check_matches(record, store, encrypted=encrypted, key_record=key_record)
+                if record.status == pb.FILESYSTEM_STATUS_READY:
+                    return record
             # A repeated creation keeps the unfinished record, but may correct the options of the store.
-            record = replace(known, store_options=dict(options))
+            record = replace(record, store_options=dict(options))
             with self._allocating_in(record.partitions):
                 await context.state.commit(record)
             return record
+
+    async def _new_record(
+        self, name: str, store: str, pool: str, partitions: int, data_key: WrappedKey | None
+    ) -> FilesystemRecord:
+        """Choose the copysets, the ID and the object prefix of a new file system. The caller stores the record."""
+        context = self._context
+        copysets = self._place_partitions(pool, (), partitions)
+        with self._allocating_in(copysets):
+            # IDs start from the wall time in seconds, so that none is issued again after a loss of metadata.
+            filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.wall_seconds())
+        return FilesystemRecord(
+            id=filesystem_id,
+            name=name,
+            store=store,
+            prefix=f"{name}-{context.rng.getrandbits(64):016x}",
+            partitions=copysets,
+            created_ms=context.now_ms(),
+            data_key=data_key,
+        )
 
     def _check_matches(self, known: FilesystemRecord, store: str, *, encrypted: bool, key_record: bytes) -> None:
         """Raise an error unless a request to create a file system may be answered with an existing one."""

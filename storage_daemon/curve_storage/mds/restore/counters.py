@@ -28,12 +28,14 @@ from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.facts import VERSION, VolumeFacts
 
 _MARGIN = STAMP_JUMP
+"""The number of volume IDs, serial numbers and versions to skip beyond the highest one that is seen."""
 _UNSEEN_IDS = 1000
 """The number of chunkserver and pool IDs to skip, in case some were issued after the highest one that is seen."""
 _ENTRY_IDS_PER_SECOND = 1000
 _STAMPS_PER_SECOND = 4_096_000
 """The wall time multiplied by this exceeds any stamp that a cluster can have reached without a restore."""
 _STAMPS_PER_SERIAL = _STAMPS_PER_SECOND // chunk_ids.SERIALS_PER_SECOND
+"""The factor of 128,000 with which a serial number is encoded in the stamp."""
 
 
 class _Advance(NamedTuple):

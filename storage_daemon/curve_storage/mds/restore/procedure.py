@@ -26,14 +26,13 @@ from itertools import chain
 from msgspec.structs import replace
 
 from curve_storage.errors import CurveError, NotLeader
-from curve_storage.mds import master_keys
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.health_checks.reason import describe_server, join_truncated, list_copysets
-from curve_storage.mds.restore import counters, filesystems, inventory, load_backup, pools
+from curve_storage.mds.restore import counters, filesystems, inventory, load_backup, pools, silent_chunkservers
 from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.restore.volume_restorer import VolumeRestorer, delete_in_batches, without_lost_key
-from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state import key_activations, restore_findings
 from curve_storage.mds.state.records import (
     META,
     ClusterRecord,
@@ -82,7 +81,7 @@ class RestoreProcedure:
         """What a running restore is doing or waiting for. It is empty if there is no restore."""
         self._inventory = ClusterInventory()
         self._silent: list[int] = []
-        """The chunkservers that may hold copysets of which nothing is known; see `pools.silent_chunkservers`."""
+        """The chunkservers that may hold copysets of which nothing is known; see `silent_chunkservers`."""
 
     @property
     def running(self) -> bool:
@@ -132,7 +131,7 @@ class RestoreProcedure:
         # The counters come first, because restoring a volume can itself issue IDs, such as those of directories.
         await counters.advance_past(context, self._inventory, restored.values(), self._version_guard.latest)
         # The backup may predate a rotation of the master keys, so it cannot tell which key was active last.
-        await master_keys.forget_active_key(context.state)
+        await key_activations.forget_active_key(context.state)
         await self._raise_level()
         await restorer.store_all(restored)
         await self._finish()
@@ -180,7 +179,7 @@ class RestoreProcedure:
             async with context.topology_lock:
                 await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
             leaderless = pools.unrecorded(context.tables, context.monitor)
-            self._silent = pools.silent_chunkservers(
+            self._silent = silent_chunkservers.find_awaited(
                 context.tables, context.monitor, *self._version_guard.latest_topology()
             )
             if not (leaderless or self._silent) or self._skips_unreachable():

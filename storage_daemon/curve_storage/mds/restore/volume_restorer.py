@@ -230,6 +230,7 @@ class VolumeRestorer:
         old_finding = self._context.tables.findings.get((restore_findings.VOLUME, entry.id))
         fallbacks = (f"{lost}/{entry.id}", f"{lost}-{entry.id}")
         for wanted in (path, *fallbacks) if path else fallbacks:
+            # The error means that the path is not valid, or that a volume is in the place of one of its directories.
             with suppress(InvalidArgument):
                 names = paths.split_new(wanted)
                 if (other := self._namespace.lookup(names)) is None or other.id == entry.id:
@@ -237,6 +238,7 @@ class VolumeRestorer:
                     if wanted != path:
                         await self._context.state.commit(restore_findings.volume_found(entry.id, wanted))
                     elif old_finding and not path.startswith(lost):
+                        # An earlier restore has put the volume into /lost+found, and this one has found its real path.
                         await self._context.state.commit(delete=[old_finding])
                     return replace(entry, parent=parent.id, name=names[-1])
         raise Unavailable(f"cannot restore volume {entry.id}: all paths for it are taken", where=lost)

@@ -13,7 +13,7 @@ leader and no change in progress. A node is *warmed up* once it has been online 
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -36,31 +36,35 @@ def balance_leaders(view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
 
     At most `limit` transfers are in progress per pool. If `pool` is 0, all pools are balanced.
     """
+    transfers = [
+        step for step in view.steps.values() if step.kind is StepKind.TRANSFER_LEADER and step.copyset in view.groups
+    ]
+    running = Counter(step.copyset[0] for step in transfers)
+    counts = _count_leaders(view, transfers)
+    _add_zero_counts(view, counts)
+    steps: list[Step] = []
+    for pool_id, count in sorted(counts.items()):
+        if pool in (0, pool_id):
+            steps += _balance_pool(view, pool_id, count, limit - running[pool_id])
+    return steps
+
+
+def _count_leaders(view: ClusterView, transfers: list[Step]) -> dict[int, dict[int, int]]:
+    """Return the number of leaders by pool ID and chunkserver ID, as it will be after the running `transfers`."""
     assert view.by_leader is not None
-    # The number of leaders, by pool ID and chunkserver ID.
     counts: dict[int, dict[int, int]] = {}
     for node, keys in view.by_leader.items():
         if node in view.nodes and view.nodes[node].online:
             for pool_id, _ in keys:
                 count = counts.setdefault(pool_id, {})
                 count[node] = count.get(node, 0) + 1
-    # Count the transfers in progress as if they had finished.
-    running: dict[int, int] = {}
-    for step in view.steps.values():
-        if step.kind is StepKind.TRANSFER_LEADER and step.copyset in view.groups:
-            pool_id, _ = step.copyset
-            count = counts.setdefault(pool_id, {})
-            running[pool_id] = running.get(pool_id, 0) + 1
-            former = view.groups[step.copyset].leader
-            if former:
-                count[former] -= 1
-            count[step.target] = count.get(step.target, 0) + 1
-    _add_zero_counts(view, counts)
-    steps: list[Step] = []
-    for pool_id, count in sorted(counts.items()):
-        if pool in (0, pool_id):
-            steps += _balance_pool(view, pool_id, count, limit - running.get(pool_id, 0))
-    return steps
+    for step in transfers:
+        pool_id, _ = step.copyset
+        count = counts.setdefault(pool_id, {})
+        if former := view.groups[step.copyset].leader:
+            count[former] -= 1
+        count[step.target] = count.get(step.target, 0) + 1
+    return counts
 
 
 def balance_with_partitions(

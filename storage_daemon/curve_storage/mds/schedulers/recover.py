@@ -25,32 +25,36 @@ def recover(view: ClusterView) -> list[Step]:
     """Plan the replacement of lost or offline replicas, starting with the copysets that are closest to losing data."""
     steps: list[Step] = []
     for group in sorted(find_damaged(view), key=lambda g: len(view.alive(g)) - len(g.members)):
-        dead = [m for m in group.members if _is_dead(view, group, m)]
-        if not view.has_quorum(group):
-            # Without a quorum the membership cannot be changed, so wait for members to return.
-            continue
-        replaceable = (m for m in dead if choose_target(view, group, set(group.members) - {m}))
-        in_place = [m for m in dead if _can_recreate_in_place(view, group, m)]
-        # Of several dead members, prefer one that has a replacement, and then one that can be recreated in place.
-        old = dead[0] if len(dead) == 1 else next(replaceable, (in_place or dead)[0])
-        remaining = [m for m in group.members if m != old]
-        if len(group.members) > group.replicas:
-            steps.append(
-                view.add_step(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline"))
-            )
-            continue
-        target = choose_target(view, group, remaining)
-        if target:
-            steps.append(
-                view.add_step(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
-            )
-        elif old in in_place and len(remaining) > 1:
-            # There is no other target. Remove the replica from the copyset, so that it is deleted and the replica count
-            # scheduler adds it again. Do this even on a full disk, because this replica may be what fills it.
-            steps.append(
-                view.add_step(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost"))
-            )
+        # Without a quorum the membership cannot be changed, so wait for members to return.
+        if view.has_quorum(group) and (step := _plan_repair(view, group)) is not None:
+            steps.append(view.add_step(step))
     return steps
+
+
+def _plan_repair(view: ClusterView, group: CopysetView) -> Step | None:
+    """Return the step that deals with one dead member of a copyset, or None if there is no way at present."""
+    old = _choose_dead_member(view, group)
+    remaining = [m for m in group.members if m != old]
+    if len(group.members) > group.replicas:
+        return Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline")
+    if target := choose_target(view, group, remaining):
+        return Step(group.key, StepKind.CHANGE_PEER, target, old=old, scheduler=NAME, why="its chunkserver is offline")
+    if _can_recreate_in_place(view, group, old) and len(remaining) > 1:
+        # Remove the replica from the copyset, so that it is deleted and the replica count scheduler adds it again. Do
+        # this even on a full disk, because this replica may be what fills it.
+        return Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost")
+    return None
+
+
+def _choose_dead_member(view: ClusterView, group: CopysetView) -> int:
+    """Return a dead member: preferably one that has a replacement, or else one that can be recreated in place."""
+    dead = [m for m in group.members if _is_dead(view, group, m)]
+    if len(dead) == 1:
+        return dead[0]
+    for member in dead:
+        if choose_target(view, group, set(group.members) - {member}):
+            return member
+    return next((member for member in dead if _can_recreate_in_place(view, group, member)), dead[0])
 
 
 def find_damaged(view: ClusterView) -> list[CopysetView]:

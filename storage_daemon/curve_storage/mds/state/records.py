@@ -1,24 +1,20 @@
 """The records that the MDS stores in etcd, and their encoding.
 
-A key has the form `state/<table>/<hex id>[/<hex id>]`. IDs have a fixed width, so that keys sort by ID. A value
-consists of a magic byte, the envelope version, a little-endian CRC32C of the version, the key and the body, and
-the body as a MessagePack map. A value that is stored under the wrong key is therefore detected too.
+This module is a reference: it defines the fields, and each description names the module with the rules for changing
+them. It has five sections:
+
+    Volumes and snapshots      A volume is one `EntryRecord`, with a record for each segment, snapshot and session.
+    Disks, pools and copysets  A segment names its copysets, and a copyset its chunkservers.
+    File systems               A file system names the copysets of its partitions. Each mount has a record.
+    The cluster                Its ID, counters and settings, and the state of a restore of the metadata.
+    Encoding                   `encode` and `decode` convert a record to and from an etcd value.
 
 Fields are stored by name and must never be renamed or removed. New fields need defaults. Fields written by a newer
 version are preserved when a record is rewritten. Data that must stop an older version from leading goes into a new
 table.
 
-Some terms recur in the records of volumes:
-
-- The *snapshot number* `sn` of a volume is carried by each of its writes. Snapshot s consists of the writes with
-  numbers up to s, so taking it raises the volume's number above s.
-- A *cut* is the versioned message that tells the copysets a volume's `sn` and its list of snapshots.
-- A *serial number* is the leading part of a segment's chunk IDs, and increases with each allocation.
-- A deleted volume is in the *trash* (its parent is `TRASH_ID`) until it is *purged*, which cannot be undone.
-- A restore of the metadata *skips* copysets that do not answer, if the administrator tells it to.
-- An encrypted volume or file system has a *data key*, which is stored *wrapped*: encrypted with a key of the keyring.
-
-This module only defines the fields. The rules for changing them are in the modules that the descriptions name.
+Many fields exist only for a *restore*, which rebuilds these records from a backup of etcd and from what the copysets
+hold. It *skips* the copysets that do not answer, if the administrator tells it to.
 """
 
 from __future__ import annotations
@@ -77,6 +73,18 @@ class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 # ---- Volumes and snapshots
+#
+# Every write carries its volume's *snapshot number*, `sn`. Snapshot s consists of the writes with numbers up to s, so
+# taking it raises the volume's number above s. The copysets learn the number and the list of snapshots from a versioned
+# message, the *cut*.
+#
+# Every allocation of a segment gets a higher *serial number*, which is the leading part of its chunk IDs. A clone or
+# rollback gives a volume new segments, all with one serial number. For example, with small numbers:
+#
+#   Event                   `sn`  The volume's segment   Other records
+#   A first write           0     serial 100, born 0
+#   Snapshot 4 is taken     5     serial 100, born 0     snapshot 4
+#   A rollback to it        9     serial 120, born 9     snapshot 4; segment 100 is held, and died at 9
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -92,9 +100,8 @@ class PendingClone(msgspec.Struct, frozen=True):
 
     Attributes:
         serial: The serial number in the chunk IDs of all segments that it creates.
-        generation: Decides which copy of a chunk is valid if two copysets have one: that with the higher value. It is 0
-            unless a restore of the metadata has interrupted the operation, because only a restore that skips a copyset
-            can put a chunk into a second one. It is unrelated to `EntryRecord.generation`.
+        generation: 0 unless a restore has interrupted the operation. Its chunks may then exist in two copysets, and
+            those with the higher generation are valid. This is unrelated to `EntryRecord.generation`.
     """
 
     volume: int
@@ -115,7 +122,8 @@ class PendingRestore(msgspec.Struct, frozen=True):
 
     def covers(self, index: int) -> bool:
         """Return whether the backup has data in the segment with this index."""
-        return index // 8 < len(self.segments) and bool(self.segments[index // 8] >> index % 8 & 1)
+        byte, bit = divmod(index, 8)
+        return byte < len(self.segments) and bool(self.segments[byte] & (1 << bit))
 
 
 class SharedAttachment(msgspec.Struct, frozen=True):
@@ -143,7 +151,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     Times are in milliseconds since 1970, and sizes are in bytes.
 
     Its name and state (see `volumes.namespace`):
-        status: CREATED, DELETING or CLONING.
+        parent: The ID of its directory, or `TRASH_ID` if it is deleted.
+        status: CREATED, CLONING, or DELETING once it has been *purged* from the trash, which cannot be undone.
         previous_path: The path before the last rename, which is used to recognize a retry of that rename.
         original_path: Its path before it was deleted. It is empty outside the trash.
         properties: Settings on which its data depends, such as the sector size. Every snapshot and copy has the same.
@@ -157,6 +166,9 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
+
+    For example, a volume is attached to a node at epoch 5. Machine A opens it for writing, and later machine B, which
+    has the same node name. Now `epoch` is 6, `attach_epoch` is 5, and `hosts` is (A, B).
 
     Its snapshots (see `snapshots.taking`):
         sn: The snapshot number that writes must carry. It is 0 unless the volume is a clone or has had a snapshot.
@@ -174,7 +186,8 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         pending_restore: The instant restore that is filling the volume from a backup.
 
     Its encryption (see `key_records`):
-        data_key: The key with which clients encrypt the volume, if they do. A clone has that of its source.
+        data_key: The key with which clients encrypt the volume, if they do. It is stored *wrapped*, which means
+            encrypted with a master key. A clone has that of its source.
         key_version: Increases whenever `data_key` is wrapped again.
     """
 
@@ -218,6 +231,11 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     properties: VolumeProperties = volume_properties.DEFAULT
 
     @property
+    def is_deleted(self) -> bool:
+        """Whether it is in the trash, or has been purged from it and awaits its removal."""
+        return self.parent == TRASH_ID
+
+    @property
     def holders(self) -> list[Holder]:
         """Everything that the volume is attached to: all nodes of a shared volume, and otherwise its one holder."""
         if self.shared:
@@ -234,7 +252,9 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
 
     def epoch_of(self, node: str) -> int:
         """Return the epoch at which the volume's attachment began. `node` selects one attachment of a shared volume."""
-        return self.shared[node].epoch if self.shared else self.attach_epoch or self.epoch
+        if self.shared:
+            return self.shared[node].epoch
+        return self.attach_epoch or self.epoch
 
     def without_pending_clone(self) -> EntryRecord:
         """Return the volume as it is after its clone or rollback has reached all copysets."""
@@ -245,6 +265,14 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         return f"{PREFIX}entry/{self.id:016x}"
+
+
+def pack_ids(ids: Sequence[int]) -> bytes:
+    return struct.pack(f"<{len(ids)}I", *ids)
+
+
+def unpack_ids(packed: bytes) -> tuple[int, ...]:
+    return struct.unpack(f"<{len(packed) // 4}I", packed)
 
 
 class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
@@ -295,7 +323,21 @@ class HeldSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
         return f"{PREFIX}held/{self.segment.volume:016x}/{self.segment.first_chunk:016x}"
 
     def belongs_to(self, sn: int) -> bool:
+        """Return whether the snapshot with this number includes the segment."""
         return self.segment.born <= sn < self.died
+
+
+class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
+    """A segment that is out of use. Its chunks are deleted when the volume is removed."""
+
+    volume: int
+    first_chunk: int
+    pool: int
+    copysets: bytes
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}freed/{self.volume:016x}/{self.first_chunk:016x}"
 
 
 class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
@@ -311,10 +353,9 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         group: The name of the group of snapshots of several volumes with which it was taken, or "".
         flushed: No write from before the snapshot can have remained in a node's cache.
-        first_serial, end_serial: Its segments have the serial numbers from the first up to the second. A restore of the
-            metadata tells from these which of the segments in the copysets belong to the snapshot.
-        group_cuts: For each volume of its group, the (volume ID, `sent_cut_version`) that was stored with that volume's
-            snapshot. If a restore finds a lower version, that snapshot is missing, and it hides the others.
+        first_serial, end_serial: For a restore: it includes the segments with first_serial <= serial < end_serial.
+        group_cuts: For a restore: the (volume ID, `sent_cut_version`) that each volume of its group had with its
+            snapshot. A volume that is restored with a lower version lacks that snapshot, so the group is incomplete.
     """
 
     volume: int
@@ -334,27 +375,6 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         return f"{PREFIX}snapshot/{self.volume:016x}/{self.sn:08x}"
-
-
-def pack_ids(ids: Sequence[int]) -> bytes:
-    return struct.pack(f"<{len(ids)}I", *ids)
-
-
-def unpack_ids(packed: bytes) -> tuple[int, ...]:
-    return struct.unpack(f"<{len(packed) // 4}I", packed)
-
-
-class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
-    """A segment that is out of use. Its chunks are deleted when the volume is removed."""
-
-    volume: int
-    first_chunk: int
-    pool: int
-    copysets: bytes
-
-    @property
-    def key(self) -> str:
-        return f"{PREFIX}freed/{self.volume:016x}/{self.first_chunk:016x}"
 
 
 class HomeRecord(EtcdRecord, frozen=True, kw_only=True):
@@ -414,6 +434,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         disk_failure: The error message of the latest failure.
         forgiven_ms: Failures up to this time are ignored, because an administrator has reactivated the disk.
         level: The highest feature level that the daemon supports.
+        server: The server name in its registration, from which `machine` is derived.
         pool: The name of its pool, which need not exist yet. It never changes.
         kind: The kind of that pool, BLOCK or META.
         kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
@@ -653,6 +674,7 @@ class RestoreRecord(EtcdRecord, frozen=True, kw_only=True):
     Attributes:
         id: The ID of the restore request.
         loading: The records of the backup have not all been written yet.
+        skip_unreachable: The administrator has chosen to continue without the copysets that do not answer.
     """
 
     id: int
@@ -690,6 +712,12 @@ class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 # ---- Encoding
+#
+# A key has the form `state/<table>/<hex id>[/<hex id>]`. IDs have a fixed width, so that keys sort by ID. A value is:
+#
+#   magic (1 byte) | envelope version (1 byte) | CRC32C (4 bytes, little-endian) | the fields as a MessagePack map
+#
+# The checksum also covers the version and the key, so a value that is stored under the wrong key is detected too.
 
 TABLES: dict[str, type[EtcdRecord]] = {
     "entry": EntryRecord,

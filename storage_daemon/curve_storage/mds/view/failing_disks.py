@@ -68,11 +68,11 @@ def is_exempt_from_drain(record: ChunkServerRecord, now_ms: int) -> bool:
 def _is_correlated(record: ChunkServerRecord, all_chunkservers: Iterable[ChunkServerRecord]) -> bool:
     """Return whether at least one failure of this disk coincided with failures of several other disks."""
     others = [each.disk_failures for each in all_chunkservers if each.disk_failures and each.id != record.id]
-    return any(
-        sum(any(abs(at - other) < _SIMULTANEOUS_MS for other in failures) for failures in others)
-        >= _MIN_CORRELATED_DISKS
-        for at in record.disk_failures
-    )
+
+    def count_other_disks_failing_at(at_ms: int) -> int:
+        return sum(any(abs(at_ms - other) < _SIMULTANEOUS_MS for other in failures) for failures in others)
+
+    return any(count_other_disks_failing_at(at_ms) >= _MIN_CORRELATED_DISKS for at_ms in record.disk_failures)
 
 
 def clear_failures(record: ChunkServerRecord) -> ChunkServerRecord:

@@ -1,80 +1,38 @@
-"""Keep an account of the pool space that each volume is charged, and totals by pool and tenant.
+"""Keep the account of each volume up to date: how much of its pool's space the volume is charged.
 
-`charges` has the rules for one volume, and `measurements` their input. The ledger connects the volumes: what a volume
-is charged depends on whether its clones still need its snapshots. An account is computed again only when the volume's
-records or usage, or the account of one of its clones, have changed. docs/concepts/space.md has the user's view.
+The MDS admits new volumes and snapshots by these charges. `charges` has the rules for one volume, `measurements` their
+input, and `accounts` stores the results. This module connects the volumes, because a volume's charge depends on its
+clones. docs/concepts/space.md has the user's view.
 
-A deleted volume stays in the *trash* until it is *purged*, and even then its data remains for as long as snapshots or
-clones need it. In the records, `parent == TRASH_ID` holds for both, and a purged one also has the status DELETING.
+A deleted volume is in the *trash* until it is *purged*, and even then its data remains for as long as snapshots or
+clones need it. The *sources* of a clone are the volumes whose snapshots it reads. For example, volume A stores 10 GiB,
+and has a clone B of the same size:
 
-The *sources* of a volume are those whose snapshots it reads as a clone. The clone that reads most from a deleted source
-*inherits* those bytes: they count within the clone's size, so the source is not charged for them.
+    State                           A is charged                           B is charged
+    Both exist                      its size, 10 GiB                       its size, 10 GiB
+    A is deleted, B reads all of A  nothing, because B *inherits* it all   10 GiB
+    B has overwritten 3 GiB         the 3 GiB that it now *retains*        10 GiB
+
+If a deleted volume has several clones, only the one that reads the most inherits. It is called the *heir*.
+
+Accounts are computed lazily. A change marks a volume, and the next query computes its account again. If that account
+has changed, the volume's sources are marked in turn.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import NamedTuple
 
 from curve_storage.aio.pacing import cooperatively
-from curve_storage.mds.state.records import DELETING, TRASH_ID, EntryRecord
+from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.view.accounts import ALL_TENANTS, Account, Accounts, Totals
 from curve_storage.mds.view.charges import Need, charge_deleted, charge_existing
 from curve_storage.mds.view.measurements import Measurements
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import claim_of
 from curve_storage.wire.snapshots import VolumeUsage
-
-
-class Account(NamedTuple):
-    """The pool space that is charged to one volume and its snapshots, in bytes per replica.
-
-    Attributes:
-        need: Why the volume's data is kept.
-        snapshot_need: Why the data of its snapshots is kept.
-        held: What it stores only for its snapshots.
-        reclaimable: The part of `charged` that purging the trash would free.
-        deleted_ms: When the volume or the last of the deleted clones that need its data was deleted.
-        shared: What an existing volume reads from each of its sources.
-        limit: The most that `held` should be for an existing volume.
-        retained: The part of a deleted volume's `charged` that snapshots and clones in use need. 0 for an estimate.
-        excess: By how much an existing volume and its snapshots store more than its size, which may be negative.
-        is_estimate: It is deleted, and is charged for all its segments until it has been measured.
-    """
-
-    pool: str
-    tenant: str
-    need: Need
-    snapshot_need: Need
-    charged: int
-    held: int
-    reclaimable: int
-    deleted_ms: int
-    sources: frozenset[int]
-    shared: dict[int, int]
-    limit: int
-    retained: int
-    excess: int
-    is_estimate: bool
-
-
-@dataclass(slots=True)
-class Totals:
-    """The space that is charged to all volumes in a pool, or to those of one tenant in it.
-
-    `accounts` is the number of volumes, and `estimates` the number of those whose charge is only an estimate. The other
-    fields are sums of the fields of `Account`.
-    """
-
-    accounts: int = 0
-    estimates: int = 0
-    charged: int = 0
-    held: int = 0
-    reclaimable: int = 0
-    limit: int = 0
-    retained: int = 0
 
 
 def tenant_of(owner: str, labels: dict[str, str]) -> str:
@@ -88,18 +46,11 @@ class SpaceLedger:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        # The tables add to this same set whenever a volume's records change.
+        # The volumes whose accounts must be computed again. The tables add to this same set when records change.
         self._changed = tables.changed_volumes = set(tables.entries)
-        self._accounts: dict[int, Account] = {}
-        # By pool and tenant. The tenant "" stands for all.
-        self._totals: dict[tuple[str, str], Totals] = {}
+        self._accounts = Accounts()
         self._measurements = Measurements(tables)
-        # For each volume, the bytes that each of its clones reads from it.
-        self._readers: dict[int, dict[int, int]] = {}
-        # Indexes of the accounts that are known to have reclaimable bytes, and of those with a positive excess.
-        self._reclaimable: set[int] = set()
-        self._excess: dict[int, int] = {}
-        # The volumes that count as purged although their records do not say so yet, with the number of reasons.
+        # The volumes that count as purged although their records do not say so yet, and how often each was chosen.
         self._early_purges: Counter[int] = Counter()
 
     # ---- Input
@@ -127,7 +78,7 @@ class SpaceLedger:
 
     def is_purged(self, entry: EntryRecord) -> bool:
         """Return whether a volume has been purged, or has been chosen for purging."""
-        return entry.status == DELETING or (entry.parent == TRASH_ID and entry.id in self._early_purges)
+        return entry.status == DELETING or (entry.is_deleted and entry.id in self._early_purges)
 
     def usage(self, volume: int) -> VolumeUsage | None:
         """Return the last measurement of a volume, or None if there has been none in this leadership term."""
@@ -136,25 +87,26 @@ class SpaceLedger:
     def account(self, volume: int) -> Account | None:
         """Return the space that is charged to a volume, or None if there is no such volume."""
         self.refresh()
-        return self._accounts.get(volume)
+        return self._accounts.by_volume.get(volume)
 
-    def totals(self, pool: str, tenant: str = "") -> Totals:
+    def totals(self, pool: str, tenant: str = ALL_TENANTS) -> Totals:
         """Return the total space that is charged to the volumes of a pool, or to those of one tenant in it."""
         self.refresh()
-        return self._totals.get((pool, tenant), Totals())
+        return self._accounts.totals(pool, tenant)
 
     def reclaimable_accounts(self, pool: str) -> dict[int, Account]:
         """Return the space accounts of a pool's volumes for which purging the trash is known to free space, by ID."""
         self.refresh()
-        return {each: self._accounts[each] for each in self._reclaimable if self._accounts[each].pool == pool}
+        accounts = self._accounts.by_volume
+        return {each: accounts[each] for each in self._accounts.reclaimable if accounts[each].pool == pool}
 
     def excess_over_size(self, pool: str) -> dict[int, int]:
         """Return by how many bytes each undeleted volume of a pool, with its snapshots, exceeds its size, by volume ID.
 
         The MDS chooses from these the volumes that get no more space when an overcommitted pool is nearly full.
 
-        A clone that has taken the place of its tenant's deleted volume also answers for that one. For example, a clone
-        of 10 GiB overwrites 3 GiB of what it shared with its deleted source:
+        An heir also answers for its deleted source, if both have the same tenant. For clone B in the last row of the
+        module's example:
 
             The clone's own excess (it stores 3 GiB)  -7 GiB
             What it still inherits                     7 GiB
@@ -162,17 +114,17 @@ class SpaceLedger:
             The excess of both together                3 GiB
         """
         self.refresh()
-        accounts = self._accounts
-        found = dict(self._excess)
-        for volume, readers in self._readers.items():
-            source = accounts.get(volume)
+        accounts = self._accounts.by_volume
+        excess = dict(self._accounts.excess)
+        for source_id, readers in self._accounts.readers.items():
+            source = accounts.get(source_id)
             if source is None or not source.retained:
                 continue
             inherited, heir = max((size, clone) for clone, size in readers.items())
             is_same_tenant = accounts[heir].tenant == source.tenant
             if is_same_tenant and not self._measurements.is_awaited(self._tables.entries[heir]):
-                found[heir] = found.get(heir, accounts[heir].excess) + inherited + source.retained
-        return {each: excess for each, excess in found.items() if excess > 0 and accounts[each].pool == pool}
+                excess[heir] = excess.get(heir, accounts[heir].excess) + inherited + source.retained
+        return {volume: size for volume, size in excess.items() if size > 0 and accounts[volume].pool == pool}
 
     def purged_with(self, volume: int) -> set[int]:
         """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
@@ -181,16 +133,17 @@ class SpaceLedger:
         waiting = [volume]
         while waiting:
             entry = self._tables.entries[waiting.pop()]
-            if entry.parent == TRASH_ID:
+            if entry.is_deleted:
                 found.add(entry.id)
-            if self._accounts[entry.id].snapshot_need is Need.TRASH:
+            # If only deleted clones need its snapshots, they must go too.
+            if self._accounts.by_volume[entry.id].snapshot_need is Need.TRASH:
                 waiting += {clone.id for clone in self._clones_of(entry.id)} - found
         return found
 
     def tenants_of(self, volumes: Iterable[int]) -> set[str]:
         """Return the tenants that own these volumes."""
         self.refresh()
-        return {self._accounts[each].tenant for each in volumes}
+        return {self._accounts.by_volume[each].tenant for each in volumes}
 
     def retained_by_sources(self, volume: int) -> int:
         """Return the bytes that a clone's deleted sources, and theirs, retain only for the sake of clones."""
@@ -198,12 +151,14 @@ class SpaceLedger:
         found: set[int] = set()
         waiting = [volume]
         while waiting:
-            account = self._accounts.get(waiting.pop())
-            for source in account.sources - found if account else ():
+            account = self._accounts.by_volume.get(waiting.pop())
+            if account is None:
+                continue
+            for source in account.sources - found:
                 if self._is_deleted(source) and not self._has_visible_snapshots(source):
                     found.add(source)
                     waiting.append(source)
-        return sum(self._accounts[each].retained for each in found)
+        return sum(self._accounts.by_volume[each].retained for each in found)
 
     def inheritance(self, source: int, size: int) -> int:
         """Return the bytes now charged to deleted volumes that would be charged to a new clone of `source` instead.
@@ -221,8 +176,7 @@ class SpaceLedger:
     def _inheritance(self, shared: dict[int, int]) -> int:
         """Return the bytes that a new reader would inherit, given what it reads from each volume.
 
-        Only the largest reader of a deleted volume inherits, so a new one adds only what it reads beyond the present
-        one.
+        It can only take over from the present heir. If that reads 6 GiB and the new reader 8 GiB, the result is 2 GiB.
         """
         return sum(
             max(0, size - self._inherited(volume)) for volume, size in shared.items() if self._is_deleted(volume)
@@ -247,61 +201,30 @@ class SpaceLedger:
                 self._update(volume)
 
     def _update(self, volume: int) -> None:
-        """Recompute a volume's account, and replace the old one in all totals and indexes."""
+        """Compute a volume's account again. If it has changed, mark the volume's sources as changed too."""
         entry = self._tables.entries.get(volume)
-        old = self._accounts.get(volume)
-        if entry is None or entry.parent != TRASH_ID or entry.status == DELETING:
+        # An early purge ends when the volume is really purged, or has been recovered.
+        if entry is None or not entry.is_deleted or entry.status == DELETING:
             self._early_purges.pop(volume, None)
         if entry is None:
             self._measurements.forget(volume)
+
+        old = self._accounts.by_volume.get(volume)
         new = None if entry is None or entry.directory else self._compute(entry)
         if new == old:
             return
         if old is not None:
-            self._remove_account(volume, old)
+            self._accounts.remove(volume)
+            self._changed.update(old.sources, old.shared)
         if new is not None:
-            self._add_account(volume, new)
-
-    def _add_account(self, volume: int, account: Account) -> None:
-        self._accounts[volume] = account
-        if account.reclaimable and not account.is_estimate:
-            self._reclaimable.add(volume)
-        if account.excess > 0:
-            self._excess[volume] = account.excess
-        self._book(account, sign=1)
-        for source, size in account.shared.items():
-            self._readers.setdefault(source, {})[volume] = size
-
-    def _remove_account(self, volume: int, account: Account) -> None:
-        del self._accounts[volume]
-        self._reclaimable.discard(volume)
-        self._excess.pop(volume, None)
-        self._book(account, sign=-1)
-        for source in account.shared:
-            del self._readers[source][volume]
-            if not self._readers[source]:
-                del self._readers[source]
-
-    def _book(self, account: Account, sign: int) -> None:
-        """Add an account to the totals (`sign` is 1) or subtract it (-1), and mark its sources for an update."""
-        for key in ((account.pool, ""), (account.pool, account.tenant)):
-            totals = self._totals[key] = self._totals.get(key) or Totals()
-            totals.accounts += sign
-            totals.estimates += sign * account.is_estimate
-            totals.charged += sign * account.charged
-            totals.held += sign * account.held
-            totals.reclaimable += sign * account.reclaimable
-            totals.limit += sign * account.limit
-            totals.retained += sign * account.retained
-            if not totals.accounts:
-                del self._totals[key]
-        self._changed.update(account.sources, account.shared)
+            self._accounts.add(volume, new)
+            self._changed.update(new.sources, new.shared)
 
     def _compute(self, entry: EntryRecord) -> Account:
         """Return a volume's account. Those of its clones must be up to date."""
         usage = self._measurements.usage_or_estimate(entry)
         snapshot_need = self._snapshot_need(entry)
-        is_deleted = entry.parent == TRASH_ID
+        is_deleted = entry.is_deleted
         if is_deleted:
             inherited = self._inherited(entry.id)
             charge = charge_deleted(usage, snapshot_need, is_purged=self.is_purged(entry), inherited=inherited)
@@ -310,7 +233,8 @@ class SpaceLedger:
         deleted_ms = entry.deleted_ms
         if snapshot_need is Need.TRASH:
             # The data can be purged only together with the clones, so it is as recent as the last deletion among them.
-            deleted_ms = max(deleted_ms, *(self._accounts[each.id].deleted_ms for each in self._clones_of(entry.id)))
+            clones = (self._accounts.by_volume[each.id] for each in self._clones_of(entry.id))
+            deleted_ms = max(deleted_ms, *(each.deleted_ms for each in clones))
         is_estimate = is_deleted and charge.charged > 0 and self._measurements.is_awaited(entry)
         return Account(
             pool=entry.pool,
@@ -334,11 +258,11 @@ class SpaceLedger:
         if self._has_visible_snapshots(entry.id):
             return Need.IN_USE
         # A volume that was rolled back reads from its own snapshot.
-        if entry.parent != TRASH_ID and any(source == entry.id for source, _ in entry.sources):
+        if not entry.is_deleted and any(source == entry.id for source, _ in entry.sources):
             return Need.IN_USE
         found = Need.NONE
         for clone in self._clones_of(entry.id):
-            account = self._accounts.get(clone.id)
+            account = self._accounts.by_volume.get(clone.id)
             # A clone without an account is new, and is presumed to be in use.
             if account is None or account.need is Need.IN_USE:
                 return Need.IN_USE
@@ -348,16 +272,17 @@ class SpaceLedger:
 
     def _is_deleted(self, volume: int) -> bool:
         entry = self._tables.entries.get(volume)
-        return entry is not None and entry.parent == TRASH_ID
+        return entry is not None and entry.is_deleted
 
     def _has_visible_snapshots(self, volume: int) -> bool:
         """Return whether a volume has snapshots that users see. A `hidden` one exists only for its readers."""
         return any(not each.hidden for each in self._tables.snapshots.get(volume, {}).values())
 
     def _clones_of(self, volume: int) -> Iterator[EntryRecord]:
+        """Yield the other volumes that read a snapshot of this one, including deleted ones."""
         for sn in self._tables.snapshots.get(volume, ()):
             yield from (each for each in self._tables.dependants.get((volume, sn), {}).values() if each.id != volume)
 
     def _inherited(self, volume: int) -> int:
-        """Return the bytes of a deleted volume that count within the size of the clone that has taken its place."""
-        return max(self._readers.get(volume, {}).values(), default=0)
+        """Return the bytes of a deleted volume that its heir reads, and that count within the heir's size."""
+        return max(self._accounts.readers.get(volume, {}).values(), default=0)

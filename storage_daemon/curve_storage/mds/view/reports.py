@@ -263,16 +263,16 @@ class ClusterMonitor:
             self._leaderless_since.pop(key, None)
             self.leaderless.discard(key)
         self.leaders[key] = LeaderReport(
-            chunkserver,
-            replica.term,
-            replica.epoch,
-            replica.voters,
-            replica.learners,
-            replica.change,
-            replica.change_error,
-            replica.unreached,
-            replica.behind,
-            replica.change_progress,
+            leader=chunkserver,
+            term=replica.term,
+            epoch=replica.epoch,
+            voters=replica.voters,
+            learners=replica.learners,
+            change=replica.change,
+            change_error=replica.change_error,
+            unreached=replica.unreached,
+            behind=replica.behind,
+            change_progress=replica.change_progress,
         )
         if replica.size is not None:
             self.sizes[key] = replica.size

@@ -37,13 +37,7 @@ class SegmentAllocator:
         now = self._now.get(pool, 0.0)
         heap: list[tuple[float, CopysetKey]] = []
         for key, weight in weights.items():
-            known = self._time.get(key)
-            # New copysets start at a random point of their period, so that segments do not all begin on the same
-            # copyset. A copyset that was unavailable for a while does not catch up on the allocations that it missed.
-            # One whose weight has risen does not wait for the end of its earlier, longer period.
-            period = mean / weight
-            due = now + self._rng.random() * period if known is None else min(max(known, now), now + period)
-            heap.append((due, key))
+            heap.append((self._next_turn(key, now, period=mean / weight), key))
         heapq.heapify(heap)
         chosen: list[CopysetKey] = []
         for _ in range(count):
@@ -54,6 +48,17 @@ class SegmentAllocator:
         for at, key in heap:
             self._time[key] = at
         return chosen
+
+    def _next_turn(self, key: CopysetKey, now: float, *, period: float) -> float:
+        """Return the virtual time at which a copyset is due. `period` is the time between two of its turns."""
+        due = self._time.get(key)
+        if due is None:
+            # New copysets start at a random point, so that segments do not all begin on the same copyset.
+            return now + self._rng.random() * period
+        # A copyset that was unavailable for a while does not catch up on the allocations that it missed.
+        due = max(due, now)
+        # One whose weight has risen does not wait for the end of its earlier, longer period.
+        return min(due, now + period)
 
 
 class Room(NamedTuple):

@@ -346,31 +346,40 @@ class Namespace:
         entry = self.find(path, entry_id)
         if entry.id in (ROOT_ID, TRASH_ID):
             raise InvalidArgument("the root directory and the trash cannot be deleted", where=path, todo="")
+        # Locking a directory's own list of children keeps anything from being created in it meanwhile.
         affected = (entry.parent, entry.id) if entry.directory else (entry.parent,)
         async with self._context.locks.hold(entry.id), self._directories.hold(*affected):
             entry = self._reload(entry)
             if entry.directory:
-                if self._context.tables.children.get(entry.id):
-                    raise FailedPrecondition(
-                        "the directory is not empty",
-                        where=self._context.tables.path(entry),
-                        todo="Delete its contents first. `curve volume list` lists them",
-                    )
-                await self._context.state.commit(delete=[entry])
-                return
-            if entry.status == DELETING or (entry.parent == TRASH_ID and not force):
-                return
-            where = self._context.tables.path(entry)
-            if entry.parent != TRASH_ID:
-                self.check_unused(entry, where)
-                if not keep_snapshots:
-                    self._check_no_snapshots(entry, where)
-            changed = self.as_trashed(entry, where)
-            if force:
-                changed = msgspec.structs.replace(changed, status=DELETING)
-            # This commits `changed`, and ends the volume's sessions in the same transaction.
-            await self._sessions.drop_all(entry.id, changed)
-            self._context.on_event("volume_deleted", {"volume": entry.id, "path": where, "force": force})
+                await self._delete_directory(entry)
+            else:
+                await self._delete_volume(entry, force=force, keep_snapshots=keep_snapshots)
+
+    async def _delete_directory(self, entry: EntryRecord) -> None:
+        if self._context.tables.children.get(entry.id):
+            raise FailedPrecondition(
+                "the directory is not empty",
+                where=self._context.tables.path(entry),
+                todo="Delete its contents first. `curve volume list` lists them",
+            )
+        await self._context.state.commit(delete=[entry])
+
+    async def _delete_volume(self, entry: EntryRecord, *, force: bool, keep_snapshots: bool) -> None:
+        """Move a volume to the trash and, with `force`, purge it. The caller holds its lock."""
+        is_already_done = entry.status == DELETING or (entry.is_deleted and not force)
+        if is_already_done:
+            return
+        where = self._context.tables.path(entry)
+        if not entry.is_deleted:
+            self.check_unused(entry, where)
+            if not keep_snapshots:
+                self._check_no_snapshots(entry, where)
+        changed = self.as_trashed(entry, where)
+        if force:
+            changed = msgspec.structs.replace(changed, status=DELETING)
+        # This commits `changed`, and ends the volume's sessions in the same transaction.
+        await self._sessions.drop_all(entry.id, changed)
+        self._context.on_event("volume_deleted", {"volume": entry.id, "path": where, "force": force})
 
     def _check_no_snapshots(self, entry: EntryRecord, where: str) -> None:
         tables = self._context.tables

@@ -171,7 +171,8 @@ class Sessions:
                 raise ValueError
             # A volume has generation 0 until a writer opens it in its epoch, and until then passes to the next node
             # without fencing. Renewing a made-up session with generation 0 would create a writer that is never fenced.
-            if not (0 <= int(epoch) < _UINT32_LIMIT and (1 if kind == "w" else 0) <= int(generation) < _UINT32_LIMIT):
+            lowest_generation = 1 if kind == "w" else 0
+            if not (0 <= int(epoch) < _UINT32_LIMIT and lowest_generation <= int(generation) < _UINT32_LIMIT):
                 raise ValueError
             return SessionRecord(
                 id=session_id, volume=entry.id, write=kind == "w", epoch=int(epoch), generation=int(generation),

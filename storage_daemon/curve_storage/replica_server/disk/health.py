@@ -26,19 +26,20 @@ class DiskHealth:
     def __init__(self, directory: Path, on_failed: Callable[[CurveError], None]) -> None:
         self._directory = directory
         self._on_failed = on_failed
-        self._exhausted = ""
+        self._full_reason = ""
+        """What has shown that the disk is full, or an empty string while it is not."""
         self.failure: CurveError | None = None
 
     def exhausted(self, reason: str) -> StoreReadOnly:
         """Start refusing writes because the disk has no space even for small files. Return the error to raise."""
-        if not self._exhausted:
+        if not self._full_reason:
             log.error("the file system is full; the store is now read-only", reason=reason)
-        self._exhausted = reason
+        self._full_reason = reason
         return self.store_read_only()
 
     def probe_free_space(self) -> None:
         """If writes are refused because the disk was full, write a test file, and allow them again on success."""
-        if not self._exhausted:
+        if not self._full_reason:
             return
         probe = self._directory / PROBE
         try:
@@ -48,7 +49,7 @@ class DiskHealth:
                 self.failed(disk_failed(error, probe))
             return
         probe.unlink()
-        self._exhausted = ""
+        self._full_reason = ""
         log.info("the file system has space again, the store is writable")
 
     def failed(self, error: CurveError) -> None:
@@ -60,11 +61,11 @@ class DiskHealth:
     @property
     def read_only(self) -> bool:
         """Whether all writes must be refused because the file system is full."""
-        return bool(self._exhausted)
+        return bool(self._full_reason)
 
     def store_read_only(self) -> StoreReadOnly:
         return StoreReadOnly(
-            f"the store is read-only: the file system is full ({self._exhausted})",
+            f"the store is read-only: the file system is full ({self._full_reason})",
             todo="Free space on that daemon's file system; it becomes writable again automatically",
         )
 
@@ -72,6 +73,6 @@ class DiskHealth:
         """Return the disk state for a heartbeat, and an explanation if it is not normal."""
         if self.failure is not None:
             return mds_pb2.DISK_STATE_ERROR, str(self.failure)
-        if self._exhausted:
+        if self._full_reason:
             return mds_pb2.DISK_STATE_FULL, str(self.store_read_only())
         return mds_pb2.DISK_STATE_NORMAL, ""

@@ -75,7 +75,7 @@ class MetadataVersionFile:
             pass
         except (ValueError, KeyError, TypeError) as error:
             log.warning("the stored metadata version is unreadable; waiting for the MDS to send it", error=str(error))
-        self._kept_timeout_ms = self.election_timeout_ms
+        self._stored_timeout_ms = self.election_timeout_ms
         """The election timeout that the file has now."""
 
     def needs_update(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
@@ -85,7 +85,7 @@ class MetadataVersionFile:
         """
         if self._writing or not received.term:
             return False
-        if received != self.stored or self.election_timeout_ms != self._kept_timeout_ms:
+        if received != self.stored or self.election_timeout_ms != self._stored_timeout_ms:
             return True
         may_update_time = now_ms != 0 and not self.pending_registrations
         return may_update_time and abs(now_ms - self.now_ms) >= _TIME_UPDATE_INTERVAL_MS
@@ -120,4 +120,4 @@ class MetadataVersionFile:
         self.stored = received
         self.now_ms = now_ms
         self.kept_ms = kept_ms
-        self._kept_timeout_ms = timeout_ms
+        self._stored_timeout_ms = timeout_ms

@@ -39,7 +39,7 @@ async def register(
     Args:
         mark: The newest metadata version that this disk has stored.
         kind: The kind of pool that the server can serve.
-        kept_ms: The disk's `MetadataVersionFile.kept_ms`.
+        kept_ms: A counter that dates the disk's content, by which the MDS notices a disk restored from an old copy.
 
     Raises:
         FailedPrecondition: The disk belongs to another cluster.

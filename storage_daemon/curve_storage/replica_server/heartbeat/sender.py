@@ -103,6 +103,7 @@ class HeartbeatSender:
         self._want_full = True
         self._requested = asyncio.Event()
         self._is_requested = False
+        """Whether the next heartbeat must not be skipped. `repeat` clears `_requested` before it can be read."""
         self._last: mds_pb2.HeartbeatRequest | None = None
         """The last heartbeat that the MDS has accepted, without its timestamp."""
         # The signature of the last report that the MDS has acknowledged for each group.
@@ -111,6 +112,7 @@ class HeartbeatSender:
         self._orders = OrderExecutor(host, copysets, store, self._tasks)
         self.last_success: float | None = None
         self.problem = ""
+        """Why the last heartbeat failed, or an empty string if it did not."""
         self.retired = False
         self._lagging_voters = LaggingVoters()
         self._level = level or FeatureLevel()

@@ -1,15 +1,14 @@
 """Read and write the objects of replications in the backup store. Each site writes only its own.
 
-For each replication, a site has one state object, `state-NAME/CLUSTER`, and a directory with the changed blocks that it
-is sending, `data-NAME-CLUSTER/`. The *peer* is the other site.
+A replication sends *recovery points*, which are snapshots of all its volumes at one instant, to the other site, its
+*peer*. For each replication, a site has these objects:
 
-A *state* lists a site's recovery points, and may *offer* one whose changed blocks it has uploaded. The names of those
-objects start with the offer's ID. A *deposed* instance is one of this service that has lost its leadership. The store
-cannot fence it, so its writes may still arrive. The *sealer* encrypts and authenticates objects. Its key is
-used only once the MDS has *accepted* it as the active one, because any other may have leaked or may be discarded.
+    state-NAME/CLUSTER    Its *state*, which lists its points. It may *offer* one whose changed blocks it has uploaded.
+    data-NAME-CLUSTER/    Those changed blocks, in objects whose names start with the ID of the offer.
 
-A *recovery point* is a snapshot of all volumes of the replication at one instant. A *promotion* makes the standby site
-the primary one, and is *forced* if it does not wait for the other site.
+The store cannot fence a *deposed* instance of this service, which has lost its leadership, so its writes may still
+arrive. The *sealer* encrypts and authenticates objects. Its key is used only once the MDS has *accepted* it as the
+active one, because any other may have leaked or may be discarded.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ T = TypeVar("T")
 PREFIX: Final = "replications"
 """The directory below the configured location that holds all objects."""
 _STATE_TIMEOUT_SECONDS: Final = 10.0
-"""Short, because a forced promotion waits this long for a store that does not answer."""
+"""Short, because a failover waits this long for a store that does not answer."""
 _USUAL_STATE_BYTES: Final = 128 * KiB
 _DELETE_BATCH: Final = 500
 _CLUSTER_ID: Final = re.compile(r"[0-9A-Za-z-]{1,64}")

@@ -62,6 +62,7 @@ class ReplicationManager:
         self._has_store = store is not None
         self._store = SharedStore(context, store)
         self._runners: dict[str, Runner] = {}
+        # The background task of each runner. One that is stopped has none.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._requests = TaskSet(ignore_exception)
         self._loading = asyncio.Lock()
@@ -76,7 +77,7 @@ class ReplicationManager:
         """Run all replications until cancelled."""
 
         async def check() -> None:
-            await self._load()
+            await self._load_if_outdated()
             await self._check_space()
 
         try:
@@ -102,7 +103,7 @@ class ReplicationManager:
         requests.check_request(request)
         if not self._has_store:
             raise no_store_error()
-        await self._load()
+        await self._load_if_outdated()
         async with self._lock(request.name):
             if (runner := self._runners.get(request.name)) is None or runner.is_removed:
                 await self._create(request)
@@ -110,11 +111,11 @@ class ReplicationManager:
                 await self._update(runner, request)
 
     async def get(self, name: str) -> pb.Replication:
-        await self._load()
+        await self._load_if_outdated()
         return await self._describe(name)
 
     async def list_all(self) -> list[pb.Replication]:
-        await self._load()
+        await self._load_if_outdated()
         for name in list(self._runners):
             with suppress(NotFound):
                 await self._find_observed(name)
@@ -129,7 +130,7 @@ class ReplicationManager:
         await asyncio.shield(self._requests.spawn(self._delete(name)))
 
     async def _delete(self, name: str) -> None:
-        await self._load()
+        await self._load_if_outdated()
         async with self._lock(name):
             if (runner := self._runners.get(name)) and not runner.local.record.settings.is_deleting:
                 async with self._interrupt(runner):
@@ -187,13 +188,7 @@ class ReplicationManager:
         members: dict[int, Member] = {}
         for each in request.volumes:
             volume = await self._context.get_volume(each.volume)
-            if volume.directory or volume.deleted_ms or volume.id in members:
-                if volume.directory:
-                    cause = "is a directory"
-                elif volume.deleted_ms:
-                    cause = "is deleted"
-                else:
-                    cause = "is listed twice"
+            if cause := _find_refusal(volume, is_repeated=volume.id in members):
                 raise InvalidArgument(
                     f"cannot replicate {volume.original_path or volume.path}: it {cause}",
                     where=request.name,
@@ -255,54 +250,43 @@ class ReplicationManager:
         finally:
             self._start(runner)
 
-    async def _load(self) -> None:
-        """Load the records at the beginning, and again after each restore of the metadata."""
-        context = self._context
-        # The MDS answers this only after any restore has finished, so the time that is read next is final.
-        await context.get_volume(mds_pb2.VolumeRef(path="/"))
-        if await get_restore_time(context) == self._restored_ms:
+    async def _load_if_outdated(self) -> None:
+        """Create the runners from the stored records: at the first call, and again after each restore of the metadata.
+
+        A restore replaces the MDS's list of volumes with an older one, which the running runners may not match. It is
+        recognized by its time, which differs from `_restored_ms`. Every request and every periodic check begins here.
+        """
+        # The result is not needed. The MDS answers only after any restore has finished, so the time below is final.
+        await self._context.get_volume(mds_pb2.VolumeRef(path="/"))
+        if await get_restore_time(self._context) == self._restored_ms:
             return
         async with self._loading:
-            if (restored_ms := await get_restore_time(context)) == self._restored_ms:
-                return
-            for name in list(self._runners):
-                async with self._lock(name):
-                    await self._stop(name)
-            self._cluster_id = await context.get_cluster_id()
-            states = await context.table.read_states(records.PREFIX, Record)
-            stored = {each.settings.name: each for each in states.values() if each}
-            recovery = await context.table.read_state(_RECOVERY, _Recovery) or _Recovery()
-            has_damaged_record = len(stored) < len(states)
-            # `read_states` returns None for a damaged record. `recovery` is written last, so an interrupted rebuild
-            # after a restore is repeated.
-            if recovery.restored_ms != restored_ms or has_damaged_record:
-                # The records cannot be trusted, so they are rebuilt from the copies in the labels of the volumes.
-                stored = labels.recover(stored, await self._list_labelled())
-                for name in sorted({*stored, *(key.removeprefix(records.PREFIX) for key in states)}):
-                    await context.table.write_state(records.PREFIX + name, stored.get(name))
-                await context.table.write_state(_RECOVERY, _Recovery(restored_ms))
-            # A request that was already under way may have started a runner since the loop above.
-            await self._stop(*self._tasks)
-            self._restored_ms = restored_ms
-            self._runners = {}
-            for record in stored.values():
-                self._start(self._make_runner(record))
+            restored_ms = await get_restore_time(self._context)
+            # Another caller may have loaded the records during the wait for the lock.
+            if restored_ms != self._restored_ms:
+                await self._replace_runners(restored_ms)
 
-    async def _list_labelled(self) -> list[mds_pb2.Volume]:
-        request = mds_pb2.ListDirectoryRequest(path="/", recursive=True, limit=_VOLUMES_PER_PAGE)
-        volumes: list[mds_pb2.Volume] = []
-        while True:
-            page = await self._context.mds.namespace.ListDirectory(request)
-            volumes += [each for each in page.entries if records.VOLUME_LABEL in each.labels]
-            if not page.more:
-                return volumes
-            request.start_after = page.entries[-1].path
+    async def _replace_runners(self, restored_ms: int) -> None:
+        """Stop all runners, and start a new one for each record."""
+        # The runners write their records, so they must stop before those are read.
+        for name in list(self._runners):
+            async with self._lock(name):
+                await self._stop(name)
+        self._cluster_id = await self._context.get_cluster_id()
+        loaded = await _read_records(self._context, restored_ms)
+        # A request that was already under way may have started a runner since the loop above.
+        await self._stop(*self._tasks)
+        self._restored_ms = restored_ms
+        self._runners = {}
+        for record in loaded.values():
+            self._start(self._make_runner(record))
+
+    # ---- Space
 
     async def _check_space(self) -> None:
         """Make each primary delete its points before they can block the writes of applications.
 
-        The snapshots of a point keep all data that applications overwrite. They must go if the MDS reports a volume as
-        *at risk*, which means that it will soon block its writes, or if the volume's fullest disk is short of space.
+        The snapshots of a point keep all data that applications overwrite, so they grow for as long as they exist.
         """
         # A volume that has left is still in the older points, and may have joined another replication.
         members = [
@@ -314,29 +298,83 @@ class ReplicationManager:
         ]
         disks = await snapshot_space.find_short_disks(self._context, [volume_id for volume_id, _ in members])
         for volume_id, runner in members:
-            if (disk := disks.get(volume_id)) is None:
-                continue
-            # A replication that is stuck keeps old points, which only grow, so it gives way on a less full disk.
-            is_late = runner.idle_intervals > _LATE_INTERVALS
-            is_short = disk.used > (snapshot_space.NEARLY_FULL_DISK if is_late else snapshot_space.FULL)
-            # Without a point, the next transfer is a full copy. A short disk justifies that only if the snapshots can
-            # grow because the volume is open, or already hold space. `is_full=True` makes the second case count.
-            if disk.is_volume_at_risk or (
-                is_short and await snapshot_space.takes_space(self._context, volume_id, is_full=True)
-            ):
-                was_short = runner.is_short_of_space
-                runner.report_shortage(
-                    f"the primary has deleted its points to protect its applications, because chunkserver {disk.id} "
-                    f"is {disk.used:.0%} full. Free or add space there. The replication then continues with a full copy"
-                )
-                if not was_short:
-                    log.error("a replication deletes its recovery points to free space", replication=runner.local.name)
-                    # Restarting the runner interrupts its transfer, so that it deletes the points at once. `_load` may
-                    # have replaced it during the wait for the lock.
-                    async with self._lock(runner.local.name):
-                        if self._runners.get(runner.local.name) is runner:
-                            await self._stop(runner.local.name)
-                            self._start(runner)
+            disk = disks.get(volume_id)
+            if disk is not None and await self._must_free_space(runner, volume_id, disk):
+                await self._free_space(runner, disk)
+
+    async def _must_free_space(self, runner: Runner, volume_id: int, disk: snapshot_space.ShortDisk) -> bool:
+        """Return whether a replication must give up its points for a volume, whose fullest disk is `disk`."""
+        if disk.is_volume_at_risk:
+            # The MDS will soon block the volume's writes.
+            return True
+        # A replication that is stuck keeps old points, which only grow, so it gives way on a less full disk.
+        is_stuck = runner.idle_intervals > _LATE_INTERVALS
+        is_short = disk.used > (snapshot_space.NEARLY_FULL_DISK if is_stuck else snapshot_space.FULL)
+        # Without a point, the next transfer is a full copy. That is justified only if the snapshots can grow because
+        # the volume is open, or already hold space. `is_full=True` makes the second case count.
+        return is_short and await snapshot_space.takes_space(self._context, volume_id, is_full=True)
+
+    async def _free_space(self, runner: Runner, disk: snapshot_space.ShortDisk) -> None:
+        """Make a runner delete its points, and take no new ones for a while."""
+        name = runner.local.name
+        was_short = runner.is_short_of_space
+        runner.report_shortage(
+            f"the primary has deleted its points to protect its applications, because chunkserver {disk.id} "
+            f"is {disk.used:.0%} full. Free or add space there. The replication then continues with a full copy"
+        )
+        if was_short:
+            return
+        log.error("a replication deletes its recovery points to free space", replication=name)
+        # Restarting the runner interrupts its transfer, so that it deletes the points at once.
+        async with self._lock(name):
+            # The runners may have been replaced during the wait for the lock.
+            if self._runners.get(name) is runner:
+                await self._stop(name)
+                self._start(runner)
+
+
+async def _read_records(context: TermContext, restored_ms: int) -> dict[str, Record]:
+    """Return the records of all replications by name, after rebuilding them if those in etcd cannot be trusted.
+
+    That is so if one is damaged, or if they have not been rebuilt since the metadata was restored at `restored_ms`.
+    """
+    # A damaged record is None here.
+    by_key = await context.table.read_states(records.PREFIX, Record)
+    intact = {each.settings.name: each for each in by_key.values() if each}
+    last_rebuild = await context.table.read_state(_RECOVERY, _Recovery) or _Recovery()
+    has_damaged_record = len(intact) < len(by_key)
+    if last_rebuild.restored_ms == restored_ms and not has_damaged_record:
+        return intact
+
+    rebuilt = labels.recover(intact, await _list_labelled_volumes(context))
+    stored_names = {key.removeprefix(records.PREFIX) for key in by_key}
+    for name in sorted(stored_names.union(rebuilt)):
+        # Writing None deletes the record of a replication that was not recovered.
+        await context.table.write_state(records.PREFIX + name, rebuilt.get(name))
+    # This is written last, so that an interrupted rebuild after a restore is repeated.
+    await context.table.write_state(_RECOVERY, _Recovery(restored_ms))
+    return rebuilt
+
+
+async def _list_labelled_volumes(context: TermContext) -> list[mds_pb2.Volume]:
+    """Return the volumes that have a copy of a replication's record in their labels."""
+    request = mds_pb2.ListDirectoryRequest(path="/", recursive=True, limit=_VOLUMES_PER_PAGE)
+    volumes: list[mds_pb2.Volume] = []
+    while True:
+        page = await context.mds.namespace.ListDirectory(request)
+        volumes += [each for each in page.entries if records.VOLUME_LABEL in each.labels]
+        if not page.more:
+            return volumes
+        request.start_after = page.entries[-1].path
+
+
+def _find_refusal(volume: mds_pb2.Volume, *, is_repeated: bool) -> str:
+    """Return why an entry of a request cannot be replicated, as the end of a sentence about it, or ""."""
+    if volume.directory:
+        return "is a directory"
+    if volume.deleted_ms:
+        return "is deleted"
+    return "is listed twice" if is_repeated else ""
 
 
 def _not_found(name: str) -> NotFound:

@@ -30,32 +30,34 @@ _MAX_STANDBY_BYTES = 4 * KiB
 
 def check_request(request: pb.ApplyRequest) -> None:
     """Raise InvalidArgument if a request is malformed."""
+    if requirement := _find_unmet_requirement(request):
+        raise InvalidArgument(
+            f"cannot configure the replication: {requirement}", where=request.name[:80], todo="Correct the request"
+        )
+    _check_count(request.name, len(request.volumes))
+
+
+def _find_unmet_requirement(request: pb.ApplyRequest) -> str:
     keys = [each.key for each in request.volumes]
-    # Whether the request meets each requirement, by the text that describes it.
-    requirements = {
-        "its name must have 1 to 63 lowercase letters, digits, hyphens and dots": bool(_NAME.fullmatch(request.name)),
-        "its role must be primary or standby": request.role in (pb.ROLE_UNSPECIFIED, *ROLES),
-        f"its interval must be at most {MAX_INTERVAL_SECONDS} seconds": request.interval_seconds
-        <= MAX_INTERVAL_SECONDS,
-        "each volume must have a different key": len(set(keys)) == len(keys),
-        f"a key must have 1 to {MAX_KEY_LENGTH} printable characters": all(
-            0 < len(key) <= MAX_KEY_LENGTH and key.isprintable() for key in keys
-        ),
-        f"its description must have at most {MAX_GROUP_DESCRIPTION_BYTES} bytes": len(request.description.encode())
-        <= MAX_GROUP_DESCRIPTION_BYTES,
-        f"a volume's description must have at most {MAX_DESCRIPTION_BYTES} bytes": all(
-            len(each.description.encode()) <= MAX_DESCRIPTION_BYTES for each in request.volumes
-        ),
-        "the standby's directory must start with /": request.standby.directory[:1] in ("", "/"),
-        f"the standby's settings must fit into {_MAX_STANDBY_BYTES} bytes": request.standby.ByteSize()
-        <= _MAX_STANDBY_BYTES,
-    }
-    for requirement, is_met in requirements.items():
-        if not is_met:
-            raise InvalidArgument(
-                f"cannot configure the replication: {requirement}", where=request.name[:80], todo="Correct the request"
-            )
-    _check_count(request.name, len(keys))
+    if not _NAME.fullmatch(request.name):
+        return "its name must have 1 to 63 lowercase letters, digits, hyphens and dots"
+    if request.role not in (pb.ROLE_UNSPECIFIED, *ROLES):
+        return "its role must be primary or standby"
+    if request.interval_seconds > MAX_INTERVAL_SECONDS:
+        return f"its interval must be at most {MAX_INTERVAL_SECONDS} seconds"
+    if len(set(keys)) < len(keys):
+        return "each volume must have a different key"
+    if not all(0 < len(key) <= MAX_KEY_LENGTH and key.isprintable() for key in keys):
+        return f"a key must have 1 to {MAX_KEY_LENGTH} printable characters"
+    if len(request.description.encode()) > MAX_GROUP_DESCRIPTION_BYTES:
+        return f"its description must have at most {MAX_GROUP_DESCRIPTION_BYTES} bytes"
+    if any(len(each.description.encode()) > MAX_DESCRIPTION_BYTES for each in request.volumes):
+        return f"a volume's description must have at most {MAX_DESCRIPTION_BYTES} bytes"
+    if request.standby.directory and not request.standby.directory.startswith("/"):
+        return "the standby's directory must start with /"
+    if request.standby.ByteSize() > _MAX_STANDBY_BYTES:
+        return f"the standby's settings must fit into {_MAX_STANDBY_BYTES} bytes"
+    return ""
 
 
 def _check_count(name: str, count: int) -> None:

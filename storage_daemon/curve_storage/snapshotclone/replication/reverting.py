@@ -117,13 +117,13 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
     await local.delete_stray_snapshots()
     async with local.open_for_writing(member, Reverting(secrets.token_hex(4))) as volume:
         snapshot = point.snapshots[member.uid] if point else None
+        # The snapshot belongs to another volume if this one has been created again since.
+        is_own = snapshot is not None and snapshot.volume_id == member.volume_id
         # Without a snapshot of this very volume to compare with, start from an empty volume.
-        if snapshot is None or snapshot.volume_id != member.volume_id:
+        if not is_own:
             await volume.discard(0, volume.size)
         if snapshot is not None:
             async with await local.open_snapshot(snapshot) as reader:
-                # The snapshot belongs to another volume if this one has been created again since.
-                is_own = snapshot.volume_id == member.volume_id
                 changes = _list_changes(local, member, snapshot.sn) if is_own else reader.chunks()
                 async for batch in blocks.divide(reader, changes):
                     await blocks.write(volume, await blocks.read(reader, batch))

@@ -62,7 +62,7 @@ def _finish_forced_demotion(site: Site, peer: State | None) -> Action:
 def _promote_by_force(site: Site, peer: State | None) -> Action:
     head = site.state.head
     # To lose fewer writes, try once to receive the point that the peer has already uploaded.
-    if site.may_finish and (offer := find_acceptable(site, peer)):
+    if site.may_try_last_offer and (offer := find_acceptable(site, peer)):
         # A full copy can take hours, which is worth waiting for only if there is nothing else.
         is_full_copy = any(each.is_full for each in offer.volumes)
         if head is None or not is_full_copy:

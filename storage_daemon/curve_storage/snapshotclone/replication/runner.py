@@ -85,7 +85,7 @@ class Runner:
         self._clock = local.context.clock
         self._transfer_state = TransferState(is_urgent=False)
         # Whether a forced promotion may still try to receive the last offer. It gets one attempt for each `run`.
-        self._may_finish = True
+        self._may_try_last_offer = True
         self._shortage = ""
         # How long the last point took from being taken to being acknowledged.
         self._delivery_seconds = 0.0
@@ -169,7 +169,7 @@ class Runner:
             is_empty=not volumes,
             is_due=self._seconds_until_due <= 0,
             is_short_of_space=self.is_short_of_space,
-            may_finish=self._may_finish and not self.exchange.read_error,
+            may_try_last_offer=self._may_try_last_offer and not self.exchange.read_error,
         )
 
     def _describe_state(self, published: State | None) -> State:
@@ -206,7 +206,7 @@ class Runner:
         backoff = Backoff(0.5, 15.0)
         self._since_observed.expire()
         self._since_action.restart()
-        self._may_finish = True
+        self._may_try_last_offer = True
 
         async def attempt() -> None:
             if self.error is None:
@@ -378,7 +378,7 @@ class Runner:
             if is_forced and not self.local.points and not limit.expired():
                 limit.reschedule(asyncio.get_running_loop().time() + _FINISH_SECONDS)
 
-        self._may_finish = False
+        self._may_try_last_offer = False
         self.transfer = receiver = Receiver(self.local, self.bucket, self._transfer_state, note_progress)
         try:
             async with asyncio.timeout(_FINISH_SECONDS if is_forced else None) as limit:

@@ -30,7 +30,7 @@ class Site:
         is_empty: It has no volumes.
         is_due: It is time for the next point.
         is_short_of_space: Its points take space that applications need.
-        may_finish: A forced promotion has not tried to receive the other site's last point yet.
+        may_try_last_offer: A forced promotion has not tried to receive the other site's last upload yet.
     """
 
     state: State
@@ -47,4 +47,4 @@ class Site:
     is_empty: bool = False
     is_due: bool = False
     is_short_of_space: bool = False
-    may_finish: bool = False
+    may_try_last_offer: bool = False

@@ -52,7 +52,8 @@ from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_packer import Origin, Packer, Part
-from curve_storage.snapshotclone.store.format import BackupHeader, SourcePiece
+from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.store.source_pages import SourcePiece
 from curve_storage.telemetry import logs, metrics
 from curve_storage.untrusted import shell_word
 
@@ -144,7 +145,7 @@ async def take_snapshot(run: TaskRun) -> None:
     async with _open_session(run.context, source.volume_path) as session:
         directory = _split(source.volume_path)[1]
         snapshot = await capture.create(
-            session, run.temporary_snapshot_name, directory, {TASK_LABEL: run.task.id}, for_backup=True
+            session, run.snapshot_name, directory, {TASK_LABEL: run.task.id}, for_backup=True
         )
     await run.save(source=_with_snapshot(source, snapshot))
 
@@ -157,9 +158,8 @@ async def upload(run: TaskRun) -> None:
 async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Add the pages of the task's directory in its snapshot."""
     source = run.task.source
-    # Despite its name, this property gives an existing snapshot if the user has named one. Pinning the snapshot below
-    # keeps it readable even if it is deleted.
-    name = run.temporary_snapshot_name
+    name = run.snapshot_name
+    # Pinning the snapshot keeps it readable even if it is deleted.
     async with _open_session(run.context, source.volume_path) as session, catalog.pinned(session, name) as snapshot:
         if snapshot.id != source.sn:
             raise NotFound(
@@ -231,7 +231,7 @@ async def delete_temporary_snapshot(run: TaskRun) -> None:
     if run.task.temporary_snapshot:
         with suppress(NotFound):
             async with admin_access(run.context.cluster, run.task.source.filesystem) as (_, metadata):
-                await catalog.delete(metadata, run.temporary_snapshot_name)
+                await catalog.delete(metadata, run.snapshot_name)
 
 
 async def delete_orphaned_snapshots(context: TermContext) -> None:

@@ -153,8 +153,8 @@ class TaskRun:
             await self.advance(sum(remaining[index] for index in batch), cursor=batch[-1] + 1)
 
     @property
-    def temporary_snapshot_name(self) -> str:
-        # The name is that of the reserved snapshot, if the task has one.
+    def snapshot_name(self) -> str:
+        """The name of the snapshot that the task was given or that was reserved for it, or else of its own one."""
         return self.task.snapshot or f"snapshotclone-{self.task.id}"
 
     async def take_snapshot(self) -> None:
@@ -165,7 +165,7 @@ class TaskRun:
             return
         request = snapshots_pb2.CreateRequest(
             volumes=[mds_pb2.VolumeRef(id=source.volume_id)],
-            name=self.temporary_snapshot_name,
+            name=self.snapshot_name,
             labels={TASK_LABEL: self.task.id},
             # This permits the snapshot even if those of the volume have reached their limit on space.
             for_backup=self.task.kind == "backup",
@@ -175,7 +175,7 @@ class TaskRun:
 
     async def delete_temporary_snapshot(self) -> None:
         if self.task.temporary_snapshot:
-            await self.context.delete_snapshot(self.task.source.volume_id, self.temporary_snapshot_name)
+            await self.context.delete_snapshot(self.task.source.volume_id, self.snapshot_name)
 
     async def open_snapshot(self) -> aclosing[SnapshotReader]:
         source = self.task.source

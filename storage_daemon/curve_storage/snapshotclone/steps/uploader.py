@@ -34,14 +34,8 @@ from curve_storage.errors import Corruption
 from curve_storage.snapshotclone.steps.packs import PackWriter
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
-from curve_storage.snapshotclone.store.format import (
-    Content,
-    Index,
-    Page,
-    Piece,
-    SourcePage,
-    SourcePiece,
-)
+from curve_storage.snapshotclone.store.format import Content, Index, Page, Piece
+from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece, lookup_in, lookup_of, make_hint
 
 CHECKPOINT_SECONDS = 60.0
 """How often a backup records what it has uploaded, and lets a waiting backup take its turn."""
@@ -133,7 +127,7 @@ class Uploader:
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
         is_encrypted = bool(checkpoint.header.key)
         self._packs = PackWriter(run, attempt, Cipher(keys[attempt], encrypts=is_encrypted), self._index.packs)
-        self._earlier = {format.lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
+        self._earlier = {lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
         """The pages that may be shared whole, by the lookup value of their hint."""
         self._interrupted = [page for page in checkpoint.pages if not page.listing.hint]
         """The page of which an earlier attempt has uploaded only some pieces, if there is one."""
@@ -151,7 +145,7 @@ class Uploader:
     async def add(self, source: SourcePage[Any], read: Read) -> None:
         """Add the next page (group of data pieces) of the snapshot to the backup, and upload what has changed in it."""
         neighbours = self._neighbourhoods[source.content].advance(source.key)
-        page = self._earlier.get(format.lookup_of(source.identity))
+        page = self._earlier.get(lookup_of(source.identity))
         if page is None or not self._can_share_page(page, source):
             # A page that was found but cannot be shared whole, as when one of its packs is unusable, may still have
             # pieces that can.
@@ -193,7 +187,7 @@ class Uploader:
             page.content == source.content
             and page.key == source.key
             # The lookup value by which the page was found is short. Only the whole hint proves that they are equal.
-            and page.listing.hint == format.make_hint(source.identity, page.listing.digest)
+            and page.listing.hint == make_hint(source.identity, page.listing.digest)
             and self._unusable.isdisjoint(page.packs())
         )
 
@@ -214,7 +208,7 @@ class Uploader:
             if (pieces := self._loaded.get(page.listing.digest)) is None:
                 pieces = await self._run.with_retries(read, page)
             loaded[page.listing.digest] = pieces
-            known.by_lookup.update((format.lookup_in(piece.hint), piece) for piece in pieces)
+            known.by_lookup.update((lookup_in(piece.hint), piece) for piece in pieces)
             known.by_digest.update((piece.digest, piece) for piece in pieces)
         self._loaded = loaded
         return known
@@ -225,8 +219,8 @@ class Uploader:
         pieces = dict[int, Piece]()
         changed: list[int] = []
         for position, each in enumerate(wanted):
-            old = known.by_lookup.get(format.lookup_of(each.identity))
-            if old and old.hint == format.make_hint(each.identity, old.digest) and self._can_share(old):
+            old = known.by_lookup.get(lookup_of(each.identity))
+            if old and old.hint == make_hint(each.identity, old.digest) and self._can_share(old):
                 # `number` is the piece's place in a volume, or 0 in a directory. It is not part of the content.
                 pieces[position] = replace(old, number=each.number)
             else:
@@ -281,14 +275,14 @@ class Uploader:
         for each, digest in zip(batch, digests, strict=True):
             stored = find(digest)
             assert stored is not None
-            pieces.append(replace(stored, number=each.number, hint=format.make_hint(each.identity, digest)))
+            pieces.append(replace(stored, number=each.number, hint=make_hint(each.identity, digest)))
         return pieces
 
     def _add_page(self, source: SourcePage[Any], pieces: list[Piece], *, is_complete: bool) -> Page:
         """Store the list of a page's pieces twice. An incomplete page gets no hint, so it is never shared whole."""
         data = format.encode_pieces(pieces)
         digest = hashlib.sha256(data).digest()
-        hint = format.make_hint(source.identity, digest) if is_complete else b""
+        hint = make_hint(source.identity, digest) if is_complete else b""
         blobs = self._packs.add_blobs(format.compress(data), copies=2)
         listing = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=hint)
         self._recent[digest] = listing

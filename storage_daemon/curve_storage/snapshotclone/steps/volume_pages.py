@@ -18,7 +18,8 @@ from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotRead
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.steps.written_blocks import data_bytes, written_end, written_start
-from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content, SourcePage, SourcePiece
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content
+from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 _BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE

@@ -36,7 +36,8 @@ import msgspec
 from curve_storage.fs.protocol.model import CHUNK_SIZE, OBJECT_SIZE
 from curve_storage.fs.protocol.snapshots import TreeItem, TreeSlice
 from curve_storage.snapshotclone.store.directory_format import BackupItem, Extent, ItemEncoder
-from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content, SourcePage, SourcePiece
+from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content
+from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
 from curve_storage.units import KiB, MiB
 
 AVERAGE_PIECE_BYTES: Final = PIECE_BYTES

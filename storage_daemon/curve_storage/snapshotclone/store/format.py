@@ -1,22 +1,21 @@
 """The format of backups, without I/O. docs/development/formats.md specifies it.
 
-A backup is a tree. Its *index* lists *pages*, each page lists *pieces* of data, and each names what is below it by its
-SHA-256. Pages and pieces are stored as *blobs* in larger objects, the *packs*, which the backups of a volume share.
+A backup is a tree of three levels. For a volume of 1 GiB that is completely written:
+
+    1 *index*       One object, which has the backup's description (its *header*) and lists the pages.
+    4 *pages*       Each covers 256 MiB. It lists 1,024 pieces, with the SHA-256 and the location of each.
+    4,096 *pieces*  Each has 256 KiB of data.
+
+Pieces and the lists of pages are not objects of their own. Each is compressed, sealed and appended to a large object,
+a *pack*. The range that it takes there is a *blob*. The next backup uploads only the pieces that have changed, and
+refers to the existing blobs of the others.
 
 - A *series* is the set of backups of one volume. Only they share packs.
-- An *attempt* is one try to upload a backup. It has its own key, and its random ID is part of each pack's ID.
-- The *identity* of a piece or page of the source changes whenever its content may have changed, and is known without
-  reading it. A stored *hint* ties an identity to a hash, so that the next backup can skip what is unchanged.
-- An index is stored as a chain of sealed *sections*: the header, and then the records of its packs and pages.
-- To *seal* data is to encrypt and authenticate it or, in a *plain* backup, only to add a checksum. A sealed section is
-  an *envelope*, which names its key and can be opened only with the *purpose* for which it was sealed.
+- An *attempt* is one try to upload a backup. It has a key of its own for the packs that it writes.
 - A *checkpoint* is the index of an unfinished backup, from which a later attempt continues.
+- To *seal* data is to encrypt and authenticate it or, in a *plain* backup, only to add a checksum.
 
-IDs are composed of these parts, with their lengths in bytes:
-
-    backup, written as a UUID:  uploader (8, random)  series (8)
-    attempt:                    uploader (8)          random (4)
-    pack:                       kind (1)              attempt (12)   number (4)
+The comments above the sections on IDs and on indexes show their layout.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ import re
 import struct
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, Any, Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Final, Literal, Protocol, TypeVar
 
 import msgspec
 import zstandard
@@ -56,11 +55,10 @@ MAX_HEADER_BYTES: Final = 64 * KiB
 """An index's header lies within this many bytes from its start."""
 MAX_INDEX_BYTES: Final = GiB
 RECORDS_PER_SECTION: Final = 512
-"""The length of each section of an index's list but the last. msgspec blocks all threads while it handles one."""
+"""An index is encoded in sections of this many records, because msgspec blocks all threads while it handles one."""
 _MAX_SECTION_BYTES: Final = 128 * MiB
 _MAX_CREATED_MS: Final = 253_000_000_000_000
 """A time in the year 9987. Python cannot represent dates after 9999."""
-_LOOKUP_BYTES: Final = 8
 _LENGTH: Final = struct.Struct("<I")
 _ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 DATA_PACK: Final = b"p"
@@ -126,7 +124,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
         number: In a volume, the piece's offset divided by PIECE_BYTES. Otherwise 0.
         digest: The SHA-256 of its content.
         blobs: Its stored copies. Zeros have none, data has one, and pages and file metadata have two.
-        hint: Lets the next backup recognize unchanged content without reading it (see `make_hint`).
+        hint: Lets the next backup recognize unchanged content without reading it (see `source_pages`).
     """
 
     number: Number
@@ -201,34 +199,12 @@ def uses_of(pieces: Iterable[Piece]) -> dict[bytes, int]:
     return dict(uses)
 
 
-class SourcePiece(NamedTuple, Generic[T]):
-    """A piece of a snapshot that has not been read yet.
-
-    Attributes:
-        identity: Equal for two pieces only if their content is equal, whatever has happened to the cluster.
-        origin: What the source needs to read it.
-    """
-
-    number: int
-    size: int
-    identity: bytes
-    origin: T
+class _HasSize(Protocol):
+    @property
+    def size(self) -> int: ...
 
 
-class SourcePage(NamedTuple, Generic[T]):
-    """A group of consecutive pieces of the snapshot that is being backed up, before they are read.
-
-    Two pages have the same `identity` only if all their pieces are equal, so an unchanged page need not be read.
-    """
-
-    content: Content
-    key: int
-    identity: bytes
-    progress_bytes: int
-    list_pieces: Callable[[], Sequence[SourcePiece[T]]]
-
-
-P = TypeVar("P", bound=Piece | SourcePiece[Any])
+P = TypeVar("P", bound=_HasSize)
 
 
 def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]]:
@@ -247,6 +223,12 @@ def in_batches(pieces: Iterable[P], limit: int = CHUNK_SIZE) -> Iterator[list[P]
 
 
 # ---- IDs
+#
+# They consist of these parts, with their lengths in bytes:
+#
+#     backup, written as a UUID:  uploader (8, random)  series (8)
+#     attempt:                    uploader (8)          random (4)
+#     pack:                       kind (1)              attempt (12)   number (4)
 
 
 def make_id(random: bytes, cluster_id: str, volume_id: int | str, volume_created_ms: int) -> str:
@@ -283,32 +265,6 @@ def with_tag(backup_ids: Iterable[str], tag: bytes) -> set[str]:
 def attempt_of(pack: bytes) -> bytes:
     """Return the ID of the upload attempt that wrote a pack. Each attempt has its own key."""
     return pack[1:13]
-
-
-# ---- Hints
-
-
-def lookup_of(identity: bytes) -> bytes:
-    """Return the key under which a later backup looks up whether a piece of its source is already stored.
-
-    It is a short hash of the piece's identity, and is the beginning of the piece's hint (see `make_hint`).
-    """
-    return hashlib.sha256(b"lookup" + identity).digest()[:_LOOKUP_BYTES]
-
-
-def lookup_in(hint: bytes) -> bytes:
-    """Return the lookup key at the start of a hint, the value by which a later backup recognizes unchanged data."""
-    return hint[:_LOOKUP_BYTES]
-
-
-def make_hint(identity: bytes, digest: bytes) -> bytes:
-    """Return a hint, the value by which a later backup recognizes an unchanged piece of data without reading it.
-
-    It records that the source with this identity has the content with this digest. An identity is equal only for equal
-    content. That of a chunk or an object contains random numbers that never leave the cluster, so whoever changes a
-    plain backup cannot make later backups adopt other content for it.
-    """
-    return lookup_of(identity) + hashlib.sha256(b"proof" + identity + digest).digest()[:16]
 
 
 # ---- Packs
@@ -350,9 +306,11 @@ def decompress(compressed: bytes, limit: int) -> bytes:
 
 
 def _unseal_blob(cipher: Cipher, pack: bytes, offset: int, stored: bytes) -> bytes:
-    if stored[: _LENGTH.size] != _LENGTH.pack(max(0, len(stored) - _LENGTH.size)):
+    """Return the compressed content of a blob, which is stored as a length and that many sealed bytes."""
+    sealed = stored[_LENGTH.size :]
+    if stored[: _LENGTH.size] != _LENGTH.pack(len(sealed)):
         raise Corruption("the stored data is truncated or damaged")
-    return cipher.unseal(_nonce(pack, offset), stored[_LENGTH.size :])
+    return cipher.unseal(_nonce(pack, offset), sealed)
 
 
 def decode_blob(cipher: Cipher, piece: Piece, blob: Blob, stored: bytes) -> bytes:
@@ -390,41 +348,65 @@ def decode_pieces(index: Index, page: Page, data: bytes) -> list[Piece]:
     if any(hashlib.sha256(bytes(size)).digest() != digest for size, digest in zeros):
         raise Corruption("a piece of the backup has content other than zeros, but no stored copy")
     if page.content is Content.VOLUME:
-        start = page.key * VOLUME_PAGE_BYTES
-        end = min(start + VOLUME_PAGE_BYTES, index.header.size)
-        for piece in pieces:
-            if piece.size > PIECE_BYTES or not start <= piece.number * PIECE_BYTES <= end - piece.size:
-                raise Corruption("a piece of the backup lies outside its page or overlaps another")
-            start = (piece.number + 1) * PIECE_BYTES
+        _check_positions(pieces, page, volume_size=index.header.size)
     return pieces
 
 
+def _check_positions(pieces: Iterable[Piece], page: Page, *, volume_size: int) -> None:
+    """Raise Corruption unless the pieces of a volume are in ascending order, and lie within their page."""
+    lowest_offset = page.key * VOLUME_PAGE_BYTES
+    page_end = min(lowest_offset + VOLUME_PAGE_BYTES, volume_size)
+    for piece in pieces:
+        offset = piece.number * PIECE_BYTES
+        if piece.size > PIECE_BYTES or offset < lowest_offset or offset + piece.size > page_end:
+            raise Corruption("a piece of the backup lies outside its page or overlaps another")
+        lowest_offset = offset + PIECE_BYTES
+
+
 # ---- Indexes
+#
+# An index is stored as a sequence of *sections*, each of which is compressed and sealed separately:
+#
+#     header | RECORDS_PER_SECTION records | ... | fewer records, possibly none
+#
+# A record is a `_Packs` or a `Page`, and all of the former come first. The short section marks the end.
+#
+# A sealed section is an *envelope*. It names its key, and can be opened only with the *purpose* for which it was
+# sealed. The first purpose names the backup. Each later one is the checksum at the end of the previous envelope, so
+# that no section can be left out, moved or replaced.
 
 
 def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
     """Serialize an index. Characters of its description that cannot be printed are replaced."""
-    # The lengths of the packs of each attempt, in parts of bounded size. Each part becomes one record.
-    lengths: dict[bytes, list[dict[bytes, int]]] = {}
-    for pack, length in index.packs.items():
-        parts = lengths.setdefault(attempt_of(pack), [{}])
-        if len(parts[-1]) == RECORDS_PER_SECTION:
-            parts.append({})
-        parts[-1][pack] = length
-    records: list[_Packs | Page] = [_Packs(index.keys[key], part) for key, parts in lengths.items() for part in parts]
-    records += index.pages
-    # The last section is always shorter than the others, if necessary empty. That is how a reader finds the end.
-    starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
     # The name of the key is not stored here, because `decode_header` takes it from the envelope.
     header = replace(_printable(index.header), key="")
-    sections = []
-    purpose = _purpose(role, header.id)
-    for value in [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]:
-        envelope = sealer.seal(compress(msgspec.msgpack.encode(value)), purpose)
-        sections += [_LENGTH.pack(len(envelope)), envelope]
-        # Each section is bound to the one before it, so that none can be left out, moved or replaced.
+    records: list[_Packs | Page] = [*_make_pack_records(index), *index.pages]
+    # If the records fill their last section exactly, the `+ 1` adds an empty one to mark the end.
+    starts = range(0, len(records) + 1, RECORDS_PER_SECTION)
+    sections = [header, *(records[start : start + RECORDS_PER_SECTION] for start in starts)]
+    return _seal_sections(sections, _purpose(role, header.id), sealer)
+
+
+def _make_pack_records(index: Index) -> list[_Packs]:
+    """Group the packs by the attempt that wrote them. An attempt with very many packs gets several records."""
+    records_by_attempt: dict[bytes, list[_Packs]] = {}
+    for pack, length in index.packs.items():
+        attempt = attempt_of(pack)
+        records = records_by_attempt.setdefault(attempt, [])
+        if not records or len(records[-1].lengths) == RECORDS_PER_SECTION:
+            records.append(_Packs(index.keys[attempt], lengths={}))
+        records[-1].lengths[pack] = length
+    return [record for records in records_by_attempt.values() for record in records]
+
+
+def _seal_sections(sections: Iterable[object], purpose: bytes, sealer: Sealer) -> bytes:
+    """Return the envelopes of the sections, each behind its length. `purpose` is that of the first one."""
+    parts = []
+    for section in sections:
+        envelope = sealer.seal(compress(msgspec.msgpack.encode(section)), purpose)
+        parts += [_LENGTH.pack(len(envelope)), envelope]
         purpose = envelope[-CHECKSUM_BYTES:]
-    return b"".join(sections)
+    return b"".join(parts)
 
 
 def header_length(data: bytes) -> int:
@@ -434,7 +416,7 @@ def header_length(data: bytes) -> int:
 
 def decode_header(data: bytes, backup_id: str, sealer: Sealer, role: Role = "index") -> BackupHeader:
     """Decode and validate the beginning of an index. Raise Corruption, NewerVersion or WrongKey."""
-    body, key = next(_sections(data, _purpose(role, backup_id), sealer))
+    body, key = next(_unseal_sections(data, _purpose(role, backup_id), sealer))
     header = decode(decompress(body, MAX_HEADER_BYTES), BackupHeader)
     if header.id != backup_id or not header.name or header != _printable(header):
         raise Corruption("the backup's description is invalid")
@@ -445,7 +427,7 @@ def decode_index(data: bytes, backup_id: str, sealer: Sealer, role: Role = "inde
     """Decode and validate a whole index. Raise Corruption, NewerVersion or WrongKey."""
     index = Index(decode_header(data, backup_id, sealer, role))
     allowed_bytes = MAX_INDEX_BYTES
-    sections = _sections(data, _purpose(role, backup_id), sealer)
+    sections = _unseal_sections(data, _purpose(role, backup_id), sealer)
     next(sections)  # The header has been decoded above.
     for body, key in sections:
         if key != index.header.key:
@@ -469,7 +451,8 @@ def _check_page(index: Index, page: Page) -> None:
     """Raise Corruption unless a page can follow what has been decoded of an index."""
     if not (page.listing.blobs and all(pack in index.packs for pack in page.packs())):
         raise Corruption("the backup uses a data object (pack) that the index does not list")
-    if (page.content is Content.VOLUME) == bool(index.header.filesystem):
+    is_backup_of_volume = not index.header.filesystem
+    if (page.content is Content.VOLUME) != is_backup_of_volume:
         raise Corruption("the index mixes a volume and files")
     if page.content is Content.VOLUME and index.pages and page.key <= index.pages[-1].key:
         raise Corruption("the index's pages are out of order")
@@ -479,8 +462,8 @@ def _purpose(role: Role, backup_id: str) -> bytes:
     return f"{role}/{backup_id}".encode()
 
 
-def _sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tuple[bytes, str]]:
-    """Yield the message and the key of each section, each of which is bound to the one before it."""
+def _unseal_sections(data: bytes, purpose: bytes, sealer: Sealer) -> Iterator[tuple[bytes, str]]:
+    """Yield the compressed content of each section and the name of its key. This reverses `_seal_sections`."""
     start = 0
     while True:
         body_start = start + _LENGTH.size

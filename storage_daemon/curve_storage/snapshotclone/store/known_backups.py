@@ -74,7 +74,10 @@ class KnownBackups:
             return set(self.by_series.get(series, ()))
         if tag := name_tag(name):
             return with_tag(chain(self._unread, self.refusals), tag).union(self._by_name.get(name, ()))
-        return self._unread.union(self._by_name.get(name, ())) if name else set().union(*self.by_series.values())
+        if name:
+            # Without a tag, any unread backup may have this name.
+            return self._unread.union(self._by_name.get(name, ()))
+        return set().union(*self.by_series.values())
 
     def list_unread(self) -> list[str]:
         """Return the IDs of the backups whose description is neither cached nor known to be unreadable."""

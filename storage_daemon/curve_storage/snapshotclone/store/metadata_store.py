@@ -79,6 +79,11 @@ def _tag_of(cluster_id: str) -> str:
     return hashlib.sha256(cluster_id.encode()).hexdigest()[:16]
 
 
+def _is_manifest(name: str) -> bool:
+    """Return whether an object is a manifest. Any other is a part, whose name adds a dot and a number."""
+    return "." not in name
+
+
 def _serial_of(name: str) -> int:
     return int(name.split("-")[1])
 
@@ -95,7 +100,7 @@ class MetadataStore:
 
     async def read_manifests(self, cluster_id: str = "") -> AsyncGenerator[tuple[str, Manifest | CurveError]]:
         """Yield the names of one cluster's backups or of all, newest first, each with its manifest or its error."""
-        names = [name for name in await self._list(cluster_id) if "." not in name]
+        names = [name for name in await self._list(cluster_id) if _is_manifest(name)]
         for name in sorted(names, key=lambda each: (_serial_of(each), each), reverse=True):
             try:
                 yield name, await self.read_manifest(name)
@@ -125,7 +130,7 @@ class MetadataStore:
             Corruption: The numbers are used up, which only a forged backup can cause.
         """
         last = newest.serial if newest else 0
-        listed = (_serial_of(name) for name in await self._list(cluster_id) if "." not in name)
+        listed = (_serial_of(name) for name in await self._list(cluster_id) if _is_manifest(name))
         serial = max([last, *(each for each in listed if each <= last + _MAX_SERIAL_STEP)]) + 1
         if newest and serial > _MAX_SERIAL:
             raise Corruption(
@@ -228,8 +233,8 @@ class MetadataStore:
         if len(kept := await self.read_newest(cluster_id, keep)) == keep:
             old = [name for name in await self._list(cluster_id) if _serial_of(name) < kept[-1].serial]
             # A manifest must not outlive its parts.
-            await self._delete(name for name in old if "." not in name)
-            await self._delete(name for name in old if "." in name)
+            await self._delete(name for name in old if _is_manifest(name))
+            await self._delete(name for name in old if not _is_manifest(name))
 
     async def _delete(self, names: Iterable[str]) -> None:
         listed = list(names)

@@ -174,10 +174,9 @@ class TaskRunner(ScrapeCollector):
     async def submit(self, task: Task) -> Task:
         """Store a new task and start it. Raise Overloaded if there is no room for its record."""
         count = len(self._table.tasks)
-        limit = MAX_TASKS * (2 if task.kind == "restore" else 1)
-        # From MAX_TASKS on, a new task takes the place of an old record. If there is none to remove, only restores are
-        # accepted.
-        if count >= MAX_TASKS and not await self._make_room() and count >= limit:
+        has_room = count < MAX_TASKS or await self._make_room()
+        may_exceed_limit = task.kind == "restore" and count < 2 * MAX_TASKS
+        if not (has_room or may_exceed_limit):
             raise Overloaded(
                 f"the snapshotclone service has too many tasks ({count})", todo="Retry when some have ended"
             )

@@ -63,6 +63,20 @@ async def _detach_devices(entry: Mount, *, force: bool) -> None:
             await asyncio.wait_for(asyncio.to_thread(loop.detach, device, force=force, timeout=0.5), _CALL_TIMEOUT)
 
 
+async def _remove_mount(context: AttachmentContext, volume_id: int, entry: Mount) -> None:
+    """Remove an orphaned mount and its loop devices, by force if no data process serves it."""
+    # The volume is not attached, so no new data process will be started. It is lost unless one still serves it.
+    # Without a phase (None), it makes no difference whether the keeper holds its descriptor (`kept`).
+    lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
+    # Without an abort its users would hang forever, and so would every sync(2).
+    if lost:
+        # The kernel identifies a FUSE connection by the minor device number of its mount.
+        _major, connection = entry.device
+        fuse_abort.abort(connection)
+    await _detach_devices(entry, force=lost)
+    await unmount(entry.target, lazy=lost, deadline=_CALL_TIMEOUT)
+
+
 async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> None:
     """Remove the mounts, loop devices and keeper entries of all volumes that are not in `owned`.
 
@@ -78,16 +92,7 @@ async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> N
         if volume_id is None or volume_id in owned or entry.filesystem != FILESYSTEM_TYPE:
             continue
         try:
-            # The volume is not attached, so no new data process will be started. It is lost unless one still serves it.
-            # Without a phase (None), it makes no difference whether the keeper holds its descriptor (`kept`).
-            lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
-            # Without an abort its users would hang forever, and so would every sync(2).
-            if lost:
-                # The kernel identifies a FUSE connection by the minor device number of its mount.
-                _major, connection = entry.device
-                fuse_abort.abort(connection)
-            await _detach_devices(entry, force=lost)
-            await unmount(entry.target, lazy=lost, deadline=_CALL_TIMEOUT)
+            await _remove_mount(context, volume_id, entry)
             _log.warning(
                 "removed an orphaned mount that belongs to no attached volume",
                 target=str(entry.target),

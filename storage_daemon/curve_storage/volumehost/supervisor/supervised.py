@@ -1,12 +1,16 @@
 """Supervise the data process of a volume or mount: monitor it, replace it, adopt it after a restart, upgrade it.
 
-The keeper holds the descriptor of the FUSE connection, so that each new data process can take the connection over.
+A data process answers the kernel's requests on a FUSE connection. The keeper holds a copy of the connection's
+descriptor, so that another process can continue it. There are three entry points, each with its own section below:
 
-A data process is replaced in one of two ways. In a *takeover*, it has died, and a new one continues its connection. In
-a *live upgrade*, the new one first opens the volume on *standby* while the old one still serves. To *adopt* a process
-is to supervise one that an earlier volume host has started. The *warm spare* is a process that has already imported its
-code and waits for its arguments, which makes a takeover fast. Every later process needs the parameters that FUSE
-negotiated with the first one, which messages carry in the field `facts`.
+- `_adopt` finds the processes that an earlier volume host has started, and keeps at most one of them.
+- `_supervise` pings the process. When it dies, a new one continues its connection, which is a *takeover*.
+- `upgrade` replaces a healthy process. The new one opens the volume and waits on *standby* while the old one still
+  serves. The old one then gets `Stop`, and the new one `Go`.
+
+The *warm spare* is a process that has already imported its code, which makes a takeover fast. Every later process
+needs the parameters that FUSE negotiated with the first one, which messages carry in the field `facts`. A volume that
+is served over NBD has no descriptor, and skips every step that involves the keeper.
 
 Two rules explain most of the order of the steps. The kernel aborts a connection when the last copy of its
 descriptor is closed, so the keeper must have a copy before a process that may hold the last one is killed. And a
@@ -28,7 +32,6 @@ from typing import Any
 
 import msgspec
 
-from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import LoopReport, idle, relay_reports, repeat
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound
@@ -48,6 +51,7 @@ from curve_storage.volumehost.ipc.messages import (
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import list_control_sockets
 from curve_storage.volumehost.supervisor.process_handle import DataProcess, has_running_process
+from curve_storage.volumehost.supervisor.restart_delay import RestartDelay
 from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
 _PING_INTERVAL = 1.0
@@ -61,8 +65,6 @@ STOP_TIMEOUT = 5.0
 _STOP_TIMEOUT_WITHOUT_RESEND = 30.0
 # Seconds to wait for a restarting keeper while adopting data processes.
 _KEEPER_TIMEOUT = 60.0
-# A process that ran for fewer seconds than this is replaced with exponential backoff.
-_MIN_STABLE_SECONDS = 1.0
 # A volume counts as stalled when its oldest request is older than this many seconds.
 _STALL_AFTER = 15.0
 
@@ -87,34 +89,16 @@ class UpgradeResult:
     stall: float
 
 
-class _RestartDelay:
-    """Decides how long to wait before the next data process is started, so that a crash loop slows down."""
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._backoff = Backoff(0.1, 5.0)
-        self._started_at = clock.monotonic()
-
-    def on_start(self) -> None:
-        self._started_at = self._clock.monotonic()
-
-    def after_exit(self, *, was_serving: bool) -> float:
-        if was_serving and self._clock.monotonic() - self._started_at > _MIN_STABLE_SECONDS:
-            self._backoff.reset()
-            return 0.0
-        delay = self._backoff.next()
-        # The first replacement starts at once, because applications are waiting for it.
-        return delay if self._backoff.attempts > 1 else 0.0
-
-    def after_failed_start(self) -> float:
-        return self._backoff.next()
-
-
 def _adoption_rank(process: DataProcess) -> int:
     """Return a number that is lowest for the process that a new volume host should keep."""
     preferred = [WorkerStage.SERVING, WorkerStage.OPENING, WorkerStage.STANDBY]
     stage = process.report.stage
     return preferred.index(stage) if stage in preferred else len(preferred)
+
+
+async def _kill_and_wait(process: DataProcess) -> None:
+    process.kill()
+    await process.wait_or_kill(STOP_TIMEOUT)
 
 
 async def _cancel_upgrade(process: DataProcess) -> None:
@@ -123,7 +107,8 @@ async def _cancel_upgrade(process: DataProcess) -> None:
     If it has already left failed requests unanswered for its replacement, it is killed instead.
     """
     with suppress(CurveError):
-        if not (await process.call(Resume(), timeout=STOP_TIMEOUT)).withheld:
+        reply = await process.call(Resume(), timeout=STOP_TIMEOUT)
+        if not reply.withheld:
             return
     # The process that takes over receives the requests with withheld replies again.
     process.kill()
@@ -205,10 +190,12 @@ class SupervisedProcess(ABC):
         process = self.process
         if self._failure is not None:
             return Health.FAILED, self._failure
-        # A removal in progress holds the lock, so this one has failed halfway.
-        if self.is_removing and not self.lock.locked():
+        # A removal holds the lock for as long as it runs.
+        has_removal_failed = self.is_removing and not self.lock.locked()
+        if has_removal_failed:
             return Health.FAILED, "it is being removed from this node"
-        if process is None or not process.alive or report == Report():
+        has_answered = report != Report()
+        if process is None or not process.alive or not has_answered:
             return Health.STALLED, "the data process is being replaced"
         if report.error is not None:
             return Health.FAILED, report.error.what
@@ -219,15 +206,29 @@ class SupervisedProcess(ABC):
         return Health.HEALTHY, ""
 
     @property
+    def _uses_fuse(self) -> bool:
+        return bool(self._keeper_key)
+
+    @property
     def _lacks_resend(self) -> bool:
-        """Whether the FUSE connection is known to lose the requests in flight when its data process is killed."""
+        """Whether the kernel is known not to resend the requests of a killed data process, as before Linux 6.9."""
         return self._fuse_parameters is not None and not self._fuse_parameters.supports_resend
 
     @property
     def _graceful_stop_timeout(self) -> float:
         return _STOP_TIMEOUT_WITHOUT_RESEND if self._lacks_resend else STOP_TIMEOUT
 
+    def _require_process(self) -> DataProcess:
+        """Return the running data process. Raises FailedPrecondition if there is none."""
+        if self.process is None or not self.process.alive:
+            condition, message = self.condition()
+            raise FailedPrecondition(
+                f"no data process is running ({condition.value}): {message}", where=self.where, todo="Try again"
+            )
+        return self.process
+
     def _observe(self, report: Report) -> None:
+        """Remember what later data processes need from a status report. Subclasses remember more."""
         if report.facts is not None:
             self._fuse_parameters = report.facts
 
@@ -257,7 +258,7 @@ class SupervisedProcess(ABC):
             None if standby else self._spare,
         )
 
-    # -- Supervision
+    # -- Adoption
 
     async def _find_processes(self) -> list[DataProcess]:
         return [
@@ -284,73 +285,20 @@ class SupervisedProcess(ABC):
             self.process = best
         for process in found:
             if process is not self.process:
-                # A stopping process exits by itself, and may still have to save its unanswered requests.
-                if process.report.stage is WorkerStage.STOPPING:
-                    await process.wait_or_kill(self._graceful_stop_timeout)
-                else:
-                    process.kill()
-                    await process.wait_or_kill(STOP_TIMEOUT)
+                await self._end_surplus_process(process)
         # The previous volume host may have been interrupted while upgrading this process.
         if self.process is not None and self.report.prepared:
             await _cancel_upgrade(self.process)
         self._supervise()
 
-    async def _secure_descriptor(self, found: list[DataProcess]) -> None:
-        """Make sure that the keeper process holds the FUSE descriptor, fetching it from a data process if necessary.
+    async def _end_surplus_process(self, process: DataProcess) -> None:
+        if process.report.stage is WorkerStage.STOPPING:
+            # It exits by itself, and may still have to save its unanswered requests.
+            await process.wait_or_kill(self._graceful_stop_timeout)
+        else:
+            await _kill_and_wait(process)
 
-        Call this before killing any of the processes in `found`, because one may hold the last copy.
-        """
-        until = self._clock.monotonic() + _KEEPER_TIMEOUT
-        # Try every process, because any of them may be unable to answer. Once one has, the rest change nothing.
-        for process in found:
-            # `sync_keeper` fetches the descriptor from the current process.
-            self.process = process
-            await self._try_sync_keeper(until)
-        self.process = None
-
-    async def _try_sync_keeper(self, until: float) -> None:
-        """Call `sync_keeper`, waiting up to the time `until` for a keeper that is restarting. Ignore other errors."""
-        while True:
-            try:
-                await self.sync_keeper(await self._keeper.names())
-                return
-            except (CurveError, OSError) as error:
-                is_keeper_error = isinstance(error, CurveError) and error.where == str(self._keeper.path)
-                if not is_keeper_error or self._clock.monotonic() >= until:
-                    return
-            await asyncio.sleep(0.2)
-
-    async def _recover_descriptor(self) -> bool:
-        """Try to give the keeper process a FUSE descriptor back that it has lost, and return whether that succeeded.
-
-        While the connection is alive, a data process that is still starting may hold a copy, although it has no control
-        socket yet. A call on the mount tells whether it is worth waiting for one: the call hangs for as long as some
-        process holds the descriptor without serving it. After a success, the processes that were found are killed, so
-        that the caller can start a single new one.
-        """
-        until = self._clock.monotonic() + PROBE_TIMEOUT
-        # Wait without a limit for a process that is running, however slow it is. The limit is for one that is stuck in
-        # the kernel while exiting, which holds the descriptor but will never answer.
-        while self._clock.monotonic() < until or has_running_process(self._directory):
-            if found := await self._find_processes():
-                self._observe(found[0].report)
-                await self._secure_descriptor(found)
-                if self._keeper_key in await self._keeper.names():
-                    for process in found:
-                        process.kill()
-                        await process.wait_or_kill(STOP_TIMEOUT)
-                    return True
-            if not await self._is_mount_hanging():
-                # The connection has ended, or nothing is mounted there.
-                break
-        return False
-
-    async def _is_mount_hanging(self) -> bool:
-        try:
-            await probe("statfs", self._mount_point, deadline=3.0)
-        except CurveError as error:
-            return isinstance(error, DeadlineExceeded)
-        return False
+    # -- Supervision and takeover
 
     def _on_report(self, report: Report) -> None:
         """Handle the reply to one of the regular pings."""
@@ -381,14 +329,14 @@ class SupervisedProcess(ABC):
         """Monitor the data process, and replace it whenever it exits while one is still needed."""
         await repeat(
             "data process supervision",
-            partial(self._watch_and_replace, _RestartDelay(self._clock)),
+            partial(self._watch_and_replace, RestartDelay(self._clock)),
             subject=self.where,
             interval=0,
             until=lambda: not self._needs_process(),
             log=self._log,
         )
 
-    async def _watch_and_replace(self, restart_delay: _RestartDelay) -> None:
+    async def _watch_and_replace(self, restart_delay: RestartDelay) -> None:
         process = self.process
         if process is not None and process.alive:
             # This returns when the process has exited, or has been killed because it stopped answering.
@@ -403,7 +351,7 @@ class SupervisedProcess(ABC):
             self._log.error("failed to start a data process; retrying", reason=str(error))
             await asyncio.sleep(restart_delay.after_failed_start())
 
-    async def _on_process_exit(self, process: DataProcess, restart_delay: _RestartDelay) -> None:
+    async def _on_process_exit(self, process: DataProcess, restart_delay: RestartDelay) -> None:
         """Forget a process that has exited, and return when its replacement may start."""
         if self.is_host_stopping and process.was_terminated:
             # The node is shutting down. A replacement would miss the signal, and delay that until SIGKILL.
@@ -422,7 +370,7 @@ class SupervisedProcess(ABC):
     async def _take_over(self) -> None:
         """Start a replacement data process on the FUSE connection that the keeper process has held open."""
         descriptor = None
-        if self._keeper_key:
+        if self._uses_fuse:
             try:
                 descriptor, blob = await self._keeper.get(self._keeper_key)
             except NotFound:
@@ -440,13 +388,82 @@ class SupervisedProcess(ABC):
             if descriptor is not None:
                 os.close(descriptor)
         if self._lacks_resend:
-            # Kernels before Linux 6.9 do not resend the requests that the dead process had read, so the new one must
-            # fail them, or they would hang. It finds their IDs by counting down from that of the next request, and this
-            # call makes sure that one arrives.
+            await self._send_first_request()
+
+    async def _send_first_request(self) -> None:
+        """Make the kernel send the new data process a request, so that it can fail those that the dead one had read.
+
+        They would otherwise hang. The new process guesses their IDs by counting down from that of its first request.
+        """
+        try:
+            await probe("statfs", self._mount_point, deadline=PROBE_TIMEOUT)
+        except CurveError as error:
+            self._log.warning("mount does not respond after its data process was replaced", reason=str(error))
+
+    # -- Live upgrade
+
+    async def upgrade(self) -> UpgradeResult:
+        """Replace the data process with one that runs the currently installed code, without failing any request."""
+        old = self._require_process()
+        await self.stop_supervising()
+        descriptor = None
+        try:
+            if self._uses_fuse:
+                descriptor, _ = await self._keeper.get(self._keeper_key)
+            return await self._hand_over(old, descriptor)
+        finally:
             try:
-                await probe("statfs", self._mount_point, deadline=PROBE_TIMEOUT)
-            except CurveError as error:
-                self._log.warning("mount does not respond after its data process was replaced", reason=str(error))
+                if descriptor is not None:
+                    await self._close_when_kept(descriptor)
+            finally:
+                self._supervise()
+
+    async def _hand_over(self, old: DataProcess, descriptor: int | None) -> UpgradeResult:
+        """Start a new data process on standby, stop the old one, and let the new one serve."""
+        new = await self._start_on_standby(old, descriptor)
+        # From here on, the old process cannot be resumed. If the new one fails, the supervision loop replaces it.
+        stopped = self._clock.monotonic()
+        await self._stop_or_kill(old)
+        self.process = new
+        new.report = await new.call(Go(), timeout=STOP_TIMEOUT)
+        stall = self._clock.monotonic() - stopped
+        await old.wait_or_kill(CLOSE_TIMEOUT)
+        self._log.info(
+            "upgraded a data process by handing over to a new one",
+            old_pid=old.pid,
+            new_pid=new.pid,
+            stall_ms=round(stall * 1e3, 1),
+        )
+        return UpgradeResult(old.pid, new.pid, stall)
+
+    async def _start_on_standby(self, old: DataProcess, descriptor: int | None) -> DataProcess:
+        """Return a new data process that is ready to serve. If that fails, cancel the upgrade of `old`.
+
+        Opening the volume may fence the old process, whose requests then fail although it is still serving. It is
+        therefore prepared first, so that it withholds those failures and the new process runs the requests again.
+        """
+        new = None
+        try:
+            await old.call(Prepare(), timeout=STOP_TIMEOUT)
+            new = self._spawn(descriptor, takeover=True, standby=True)
+            await new.wait_ready(self._config.open_timeout)
+        except BaseException:
+            if new is not None:
+                await _kill_and_wait(new)
+            await _cancel_upgrade(old)
+            raise
+        return new
+
+    async def _stop_or_kill(self, old: DataProcess) -> None:
+        try:
+            await old.call(Stop(), timeout=self._graceful_stop_timeout)
+        except CurveError as error:
+            self._log.warning(
+                "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)
+            )
+            await _kill_and_wait(old)
+
+    # -- Keeping a copy of the descriptor at the keeper
 
     async def sync_keeper(self, names: dict[str, Any]) -> None:
         """Make sure that the keeper process holds this mount's FUSE descriptor and its current parameters.
@@ -457,8 +474,10 @@ class SupervisedProcess(ABC):
             names: The keeper's current entries.
         """
         process = self.process
-        if not self._keeper_key or process is None or not process.alive or process.report.facts is None:
-            # This is NBD, or no process has finished negotiating with the kernel yet.
+        if not self._uses_fuse or process is None or not process.alive:
+            return
+        if process.report.facts is None:
+            # The process has not finished negotiating with the kernel yet.
             return
         if self._keeper_key not in names:
             descriptor = await process.fetch_descriptor(timeout=STOP_TIMEOUT)
@@ -470,23 +489,61 @@ class SupervisedProcess(ABC):
         elif names[self._keeper_key] != self._keeper_blob():
             await self._keeper.store(self._keeper_key, self._keeper_blob())
 
-    # -- Live upgrade
+    async def _secure_descriptor(self, found: list[DataProcess]) -> None:
+        """Make sure that the keeper process holds the FUSE descriptor, fetching it from a data process if necessary.
 
-    async def upgrade(self) -> UpgradeResult:
-        """Replace the data process with one that runs the currently installed code, without failing any request."""
-        old = self._require_process()
-        await self.stop_supervising()
-        descriptor = None
-        try:
-            if self._keeper_key:
-                descriptor, _ = await self._keeper.get(self._keeper_key)
-            return await self._hand_over(old, descriptor)
-        finally:
+        Call this before killing any of the processes in `found`, because one may hold the last copy.
+        """
+        until = self._clock.monotonic() + _KEEPER_TIMEOUT
+        # Try every process, because any of them may be unable to answer. Once one has, the rest change nothing.
+        for process in found:
+            # `sync_keeper` fetches the descriptor from the current process.
+            self.process = process
+            await self._try_sync_keeper(until)
+        self.process = None
+
+    async def _try_sync_keeper(self, until: float) -> None:
+        """Call `sync_keeper`, waiting up to the time `until` for a keeper that is restarting. Ignore other errors."""
+        while True:
             try:
-                if descriptor is not None:
-                    await self._close_when_kept(descriptor)
-            finally:
-                self._supervise()
+                await self.sync_keeper(await self._keeper.names())
+                return
+            except (CurveError, OSError) as error:
+                is_keeper_error = isinstance(error, CurveError) and error.where == str(self._keeper.path)
+                if not is_keeper_error or self._clock.monotonic() >= until:
+                    return
+            await asyncio.sleep(0.2)
+
+    async def _recover_descriptor(self) -> bool:
+        """Try to give the keeper process a FUSE descriptor back that it has lost, and return whether that succeeded.
+
+        A data process that is still starting may hold the last copy, but cannot be asked for it until it has a control
+        socket. This waits for that socket while calls on the mount hang, which shows that the connection is alive.
+
+        After a success, the processes that were found are killed, so that the caller can start a single new one.
+        """
+        until = self._clock.monotonic() + PROBE_TIMEOUT
+        # Wait without a limit for a process that is running, however slow it is. The limit is for one that is stuck in
+        # the kernel while exiting, which holds the descriptor but will never answer.
+        while self._clock.monotonic() < until or has_running_process(self._directory):
+            if found := await self._find_processes():
+                self._observe(found[0].report)
+                await self._secure_descriptor(found)
+                if self._keeper_key in await self._keeper.names():
+                    for process in found:
+                        await _kill_and_wait(process)
+                    return True
+            if not await self._is_mount_hanging():
+                # The connection has ended, or nothing is mounted there.
+                break
+        return False
+
+    async def _is_mount_hanging(self) -> bool:
+        try:
+            await probe("statfs", self._mount_point, deadline=3.0)
+        except CurveError as error:
+            return isinstance(error, DeadlineExceeded)
+        return False
 
     async def _close_when_kept(self, descriptor: int) -> None:
         """Close this process's copy of a FUSE descriptor once the keeper process has one, or after a timeout.
@@ -504,51 +561,3 @@ class SupervisedProcess(ABC):
             self._log.warning("closing a FUSE descriptor although the keeper has not confirmed that it holds a copy")
         finally:
             os.close(descriptor)
-
-    async def _hand_over(self, old: DataProcess, descriptor: int | None) -> UpgradeResult:
-        """Start a new data process on standby, stop the old one, and let the new one serve.
-
-        Opening the volume may fence the old process, whose requests then fail although it is still serving. It is
-        therefore prepared first, so that it withholds those failures and the new process runs the requests again.
-        """
-        new = None
-        try:
-            await old.call(Prepare(), timeout=STOP_TIMEOUT)
-            new = self._spawn(descriptor, takeover=True, standby=True)
-            await new.wait_ready(self._config.open_timeout)
-        except BaseException:
-            if new is not None:
-                new.kill()
-                await new.wait_or_kill(STOP_TIMEOUT)
-            await _cancel_upgrade(old)
-            raise
-        # From here on, the old process cannot be resumed. If the new one fails, the supervision loop replaces it.
-        stopped = self._clock.monotonic()
-        try:
-            await old.call(Stop(), timeout=self._graceful_stop_timeout)
-        except CurveError as error:
-            self._log.warning(
-                "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)
-            )
-            old.kill()
-            await old.wait_or_kill(STOP_TIMEOUT)
-        self.process = new
-        new.report = await new.call(Go(), timeout=STOP_TIMEOUT)
-        stall = self._clock.monotonic() - stopped
-        await old.wait_or_kill(CLOSE_TIMEOUT)
-        self._log.info(
-            "upgraded a data process by handing over to a new one",
-            old_pid=old.pid,
-            new_pid=new.pid,
-            stall_ms=round(stall * 1e3, 1),
-        )
-        return UpgradeResult(old.pid, new.pid, stall)
-
-    def _require_process(self) -> DataProcess:
-        """Return the running data process. Raises FailedPrecondition if there is none."""
-        if self.process is None or not self.process.alive:
-            condition, message = self.condition()
-            raise FailedPrecondition(
-                f"no data process is running ({condition.value}): {message}", where=self.where, todo="Try again"
-            )
-        return self.process

@@ -15,7 +15,7 @@ import pytest
 
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import SystemClock
-from curve_storage.fs.admin import dump, fsck
+from curve_storage.fs.admin import dump, dump_importer, fsck
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.read_cache import cache, inodes, lease, policy
@@ -876,7 +876,7 @@ async def test_import_of_a_dump_drops_the_read_leases(scene: Scene, mount: Mount
             saved.write(dict(page))
         assert Partition(saved, 1, 0).get(keys.READ_LEASES) is not None
         world.engine.write({}, [(keys.prefix(1, 0), keys.prefix(2, 0))])
-        await dump.import_partitions(world.mount(0).files.metadata, "copy", [Partition(saved, 1, 0)])
+        await dump_importer.import_partitions(world.mount(0).files.metadata, "copy", [Partition(saved, 1, 0)])
     assert not scene.has_lease() and await walk(await mount(4), scene.top) == before
 
 

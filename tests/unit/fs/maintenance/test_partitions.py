@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import Corruption
-from curve_storage.fs.admin import dump, partitions, paths, quotas, referrals
+from curve_storage.fs.admin import dump, dump_importer, partitions, paths, quotas, referrals
 from curve_storage.fs.client.meta.client import ANY_ERRNO
 from curve_storage.fs.maintenance import deletions, orphans, trash, undelete
 from curve_storage.fs.metadata import keys
@@ -268,7 +268,9 @@ async def test_import_links_a_directory_that_was_created_during_the_dump(world: 
             await create(metadata, "late", 2)
         expected = await list_root(metadata)
         world.engine.write({}, [(keys.prefix(1, 0), keys.prefix(2, 0))])
-        await dump.import_partitions(world.mount(0).files.metadata, "copy", [Partition(saved, 1, n) for n in range(3)])
+        await dump_importer.import_partitions(
+            world.mount(0).files.metadata, "copy", [Partition(saved, 1, n) for n in range(3)]
+        )
     assert await list_root(metadata) == expected and len(expected) == 2
 
 

@@ -26,7 +26,7 @@ from curve_storage.errors import (
     OutOfRange,
     Unavailable,
 )
-from curve_storage.fs.admin import dump, lifecycle, paths, quotas, snapshot_list
+from curve_storage.fs.admin import dump_importer, lifecycle, paths, quotas, snapshot_list
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.metadata import keys
@@ -508,7 +508,7 @@ async def test_import_removes_a_snapshot_that_began_between_the_dumps_of_two_par
     await capture.create(trees.session, "kept", "b")
     await capture.create(trees.session, "late", "b")
     trees.world.engine.write({keys.prefix(1, 0) + keys.SNAPSHOT + b"late": None})
-    dump.abandon_unlisted_snapshots(trees.world.engine, trees.partitions())
+    dump_importer.abandon_unlisted_snapshots(trees.world.engine, trees.partitions())
     await trees.collect()
     await restore.restore(trees.session, "kept", Target("c"))
     await trees.delete_snapshot("kept")

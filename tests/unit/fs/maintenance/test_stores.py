@@ -14,7 +14,7 @@ import pytest
 
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
-from curve_storage.fs.admin import dump, fsck
+from curve_storage.fs.admin import dump_importer, fsck
 from curve_storage.fs.admin.stores import StoreAdmin
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.maintenance import orphans, tiering
@@ -387,9 +387,9 @@ async def test_snapshots_clones_trash_and_dumps_survive_tiering_and_drains(
 
     await (imported := DirectoryStore(site.world.folder / "imported")).prepare()
     sources = [DirectoryStore(path) for path in site.paths[1:]]
-    assert len(await dump.copy_objects(trees.partitions(), sources[:1], imported)) == 2
-    assert not await dump.copy_objects(trees.partitions(), sources, imported)
-    assert len(await imported.listing("")) == 6 and dump.merged_store_table(trees.partitions()).resolve(2) == 0
+    assert len(await dump_importer.copy_objects(trees.partitions(), sources[:1], imported)) == 2
+    assert not await dump_importer.copy_objects(trees.partitions(), sources, imported)
+    assert len(await imported.listing("")) == 6 and dump_importer.merged_store_table(trees.partitions()).resolve(2) == 0
 
     await trees.delete_snapshot("snapshot")
     for name in ("a", "clone", "restored"):

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from curve_storage.fs.admin import dump
+from curve_storage.fs.admin import dump, dump_importer
 from curve_storage.fs.metadata import consistency, keys, traversal
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import InodeLease
@@ -133,7 +133,7 @@ def test_format_1_dump_is_imported_atomically_and_only_once(replicas: Any) -> No
     with dump.temporary_store() as engine:
         (partition,) = dump.read(Path(__file__).with_name("format-1.dump"), engine)
         assert not list(consistency.find_problems(partition))
-        (page,) = dump._iter_pages(partition)
+        (page,) = dump_importer._iter_pages(partition)
         page[-1] = keys.STATE, encode(replace(partition.state, last_lease_id=4, leases={4: InodeLease(9, 0)}))
     assert target.do(ImportPage(1, [(key(keys.INODE, 9), b"no inode")])).errno == errno.EINVAL
     assert not target.do(ImportPage(1, page[:-1])).errno

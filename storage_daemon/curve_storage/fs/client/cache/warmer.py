@@ -69,7 +69,6 @@ class CacheWarmer:
         # Reading verifies the checksums, so data that a power loss has damaged is fetched again.
         if await self._cache.read(inode, start, end) is None:
             data = await content.read(start, end - start)
-            # If the version changed during the read, the data may be a mixture of both versions. With None,
-            # `update_inode` only returns the newest inode that the reader has seen.
-            if content.update_inode(None).version == inode.version:
+            # If the version changed during the read, the data may be a mixture of both versions.
+            if content.known_inode().version == inode.version:
                 await self._cache.fill_and_wait(inode, start, data)

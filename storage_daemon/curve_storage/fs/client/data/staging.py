@@ -88,11 +88,7 @@ class StagingFile:
     """
 
     def __init__(self, directory: Path, ino: int, number: int) -> None:
-        """Open or create a staging file and index its records.
-
-        A last write that is cut short (torn) was never acknowledged, and is removed. A complete header with a wrong
-        checksum is different: acknowledged writes may follow it, so `check_recovered` makes the commit fail.
-        """
+        """Open or create a staging file."""
         self.number = number
         self.extents: ExtentMap[_Record] = ExtentMap()
         self.size = self.written = self.preallocated = self.time = 0
@@ -100,6 +96,14 @@ class StagingFile:
         self._seed = 0
         self._path = directory / f"{ino}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._index_existing_records()
+
+    def _index_existing_records(self) -> None:
+        """Read the records that an earlier data process has written. `size` advances to the position of each.
+
+        A last write that is cut short (torn) was never acknowledged, and is removed. A complete header with a wrong
+        checksum is different: acknowledged writes may follow it, so `check_recovered` makes the commit fail.
+        """
         file_size = os.fstat(self._file).st_size
         while self.size + _HEADER_SIZE <= file_size:
             fields = self._read_header(self.size)

@@ -180,6 +180,47 @@ class MetadataClient(ABC):
         return None
 
 
+class _NumberedCommand:
+    """The sequence number of one command, from its first attempt until its reply is no longer needed.
+
+    The metaserver recognizes a retry by its number, and answers it from a cache. Each header also has `low`, the lowest
+    number that has not ended, below which the metaserver drops its cached replies.
+    """
+
+    def __init__(
+        self, client: RemoteMetadataClient, sequence: SequenceAllocator, header: RequestHeader, request_id: int
+    ) -> None:
+        self._client = client
+        self._sequence = sequence
+        self._header = header
+        self._request_id = request_id
+        self._first_number = self._current_number = sequence.begin()
+        self._retries: RetryNumbering | None = None
+
+    def pack_header(self, generation: int, failed: CurveError | None) -> bytes:
+        """Return the header of one attempt. `failed` is the error of the previous attempt, if there was one.
+
+        `generation` grows with each restart of the data process, so that the metaserver can refuse a replaced one.
+        """
+        # A retry normally keeps its number. After a refusal for lack of disk space it may get a new one, so that a long
+        # wait for space does not hold `low` back.
+        if failed is not None:
+            if self._retries is None:
+                self._retries = RetryNumbering(self._sequence, self._first_number)
+            self._current_number = self._retries.next_after(failed)
+        return self._header._replace(
+            generation=generation,
+            number=self._current_number,
+            low=self._sequence.low,
+            request_id=self._request_id,
+            settled=self._client.settled(),
+        ).pack()
+
+    def end(self) -> None:
+        """Let the metaserver drop its cached reply."""
+        self._sequence.end(self._first_number)
+
+
 class RemoteMetadataClient(MetadataClient):
     """Sends each request to the leader of its partition, and retries until it is answered.
 
@@ -257,7 +298,7 @@ class RemoteMetadataClient(MetadataClient):
         await eager.ensure_task()
         if ino >> INO_BITS not in self._groups:
             await self._start_session(ino)
-        return await self._send_command(self._header(ino, command), command, 0)
+        return await self._send_command(self._header(ino, command), command, request_id=0)
 
     async def execute(
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
@@ -274,56 +315,33 @@ class RemoteMetadataClient(MetadataClient):
                 await self.wait_for_lease(ino, reply.leased)
             else:
                 # Without a lease ID, the conflict is with quota that mounts have reserved in this quota directory.
-                await self._send_command(self._header(ino), RecallReservations(reply.leased.ino), 0)
+                await self._send_command(self._header(ino), RecallReservations(reply.leased.ino), request_id=0)
                 await asyncio.sleep(_RESERVATION_POLL_SECONDS)
         return check_errno(reply, expected)
 
     async def _send_command(self, header: RequestHeader, command: BaseCommand[ReplyT], request_id: int) -> ReplyT:
         """Send a command under a new sequence number until it is answered, and return the reply.
 
-        The metaserver recognizes a retry by its number. It caches all replies from `low`, the lowest unfinished number,
-        on. A command that is refused for lack of disk space may wait for long, and would hold `low` back. Its retry
-        therefore gets a new number, unless an earlier attempt may have been applied.
+        If it serves a FUSE request, the metaserver must keep the reply until the kernel has been answered, which is
+        when the running coroutine ends. After a crash before then, the next data process needs the same reply.
         """
-        sequence = self._sequences[header.partition]
-        # `number` never changes, and identifies the command to `sequence`. `current_number` is the one that is sent.
-        number = current_number = sequence.begin()
-        attempts: RetryNumbering | None = None
-
-        def pack(generation: int, failed: CurveError | None) -> bytes:
-            """Return the header of one attempt.
-
-            `generation` grows with each restart of the data process, so that the metaserver can refuse a replaced one.
-            `failed` is the error of the previous attempt, if there was one.
-            """
-            nonlocal attempts, current_number
-            if failed is not None:
-                attempts = attempts or RetryNumbering(sequence, number)
-                current_number = attempts.next_after(failed)
-            return header._replace(
-                generation=generation,
-                number=current_number,
-                low=sequence.low,
-                request_id=request_id,
-                settled=self.settled(),
-            ).pack()
-
-        keep_reply = bool(request_id)
+        numbered = _NumberedCommand(self, self._sequences[header.partition], header, request_id)
+        is_blocked = False
         try:
             self._watch_if_cached(header)
-            response = await self.calls.call(META_OP, header.group, pack, encode(command), length=ANY_LENGTH)
+            response = await self.calls.call(
+                META_OP, header.group, numbered.pack_header, encode(command), length=ANY_LENGTH
+            )
             self._watch_if_cached(header)
             reply = decode_reply(command, response.payload)
-            # After a conflict the command is sent again under a new number, so this reply is not the final one.
-            keep_reply = keep_reply and reply.leased is None
+            # A command that a lease has blocked is sent again under a new number, so this reply need not be kept.
+            is_blocked = reply.leased is not None
             return reply
         finally:
-            # Ending the number lets the metaserver drop its cached reply. For a FUSE request, that must wait until the
-            # kernel has been answered, because the next data process would need the reply after a crash.
-            if keep_reply:
-                eager.add_done_callback(lambda _: sequence.end(number))
+            if request_id and not is_blocked:
+                eager.add_done_callback(lambda _: numbered.end())
             else:
-                sequence.end(number)
+                numbered.end()
 
     async def wait_for_lease(self, ino: int, leased: LeaseConflict) -> None:
         """Ask the mount whose lease has blocked a request to release it, and wait until the lease has ended.
@@ -335,24 +353,26 @@ class RemoteMetadataClient(MetadataClient):
             return
         key = self.calls.next_key()
         deadline = self.calls.deadline()
-        ticked = self.clock.monotonic()
+        clock_advanced_at = self.clock.monotonic()
         reason = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s"
         delay = 0.002
         try:
             while (await self.query(ino, RecallLease(leased.lease, leased.ino))).still_held:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
                 delay = min(1.5 * delay, 0.1)
-                if self.clock.monotonic() - ticked >= 1.0:
-                    ticked = self.clock.monotonic()
-                    # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
-                    # clock, and the lease of a failed mount would never expire. An administrator has no session to
-                    # renew, and sends a change of the quota without new limits instead.
-                    if self.session:
-                        await self.execute(ino, RenewSession())
-                    else:
-                        await self.execute(ino, SetQuota(None, None))
+                if self.clock.monotonic() - clock_advanced_at >= 1.0:
+                    clock_advanced_at = self.clock.monotonic()
+                    await self._advance_partition_clock(ino)
         finally:
             self._stall.done(key)
+
+    async def _advance_partition_clock(self, ino: int) -> None:
+        """Send a command that changes nothing. If no mount is active, a failed mount's lease expires only this way."""
+        if self.session:
+            await self.execute(ino, RenewSession())
+        else:
+            # An administrator has no session to renew, and changes the quota without giving new limits instead.
+            await self.execute(ino, SetQuota(None, None))
 
     async def _start_session(self, ino: int) -> None:
         """Prepare for requests to the partition of an inode. Raises ESTALE if the file system has no such partition."""
@@ -365,7 +385,7 @@ class RemoteMetadataClient(MetadataClient):
         self._used.add(partition_ino_of(ino))
         if self.registration is not None:
             header = RequestHeader(group, self.filesystem_id, number, self.session)
-            reply = check_errno(await self._send_command(header, self.registration, 0), ())
+            reply = check_errno(await self._send_command(header, self.registration, request_id=0), ())
             # Learn the current object stores before the first upload. The drain of a store waits only for the sessions
             # that existed when it began, so a later one must never write to that store.
             if reply.stores is not None:

@@ -68,6 +68,22 @@ _LOCAL_QUERIES: Final = queries_where(lambda traits: traits.local_copy)
 """The queries that a local copy can answer. Listings are not among them."""
 
 
+class _Missing:
+    """What a command needs and the local copy lacks: the inode `ino` or, with `name`, that entry of the directory."""
+
+    def __init__(self, ino: int, name: bytes | None) -> None:
+        self.ino = ino
+        self.name = name
+
+
+class _RetryLimits:
+    """How much more may be done to run one command locally, before it is left to the metaserver."""
+
+    def __init__(self, acquisitions: int) -> None:
+        self.acquisitions = acquisitions
+        self.may_wait_for_grant = True
+
+
 class WriteBehindClient(MetadataClient):
     """A metadata client that applies changes locally while the mount holds a lease.
 
@@ -242,47 +258,65 @@ class WriteBehindClient(MetadataClient):
         return reply
 
     async def _execute_under_lease(self, ino: int, command: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
-        """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
+        """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it.
+
+        Each round runs the command, or obtains one thing that it lacks. For example, removing d/f can take four: lease
+        the directory d, fetch its entry f, lease the inode of f, and remove it.
+        """
         changes_namespace = type(command) in _NAMESPACE_COMMANDS
         if changes_namespace:
             self._acquirer.on_namespace_change(is_removal=type(command) is Remove)
-        acquisitions_left = _MAX_ACQUISITIONS_PER_COMMAND if changes_namespace else 0
-        has_waited_for_grant = False
-        # Each round runs the command, or obtains one thing that it lacks: journal space, quota, a name or an inode.
+        limits = _RetryLimits(_MAX_ACQUISITIONS_PER_COMMAND if changes_namespace else 0)
         while True:
             lease = await self._leases.find_valid(ino)
-            missing_ino = ino
-            missing_name: bytes | None = None
-            if lease is not None:
-                if not lease.has_capacity:
-                    await lease.wait_for_reply()
-                    continue
-                if isinstance(command, Remove) and command.directory:
-                    self._acquirer.removals.on_rmdir(ino, lease.inodes.by_ino[ino].position_of(command.name))
-                try:
-                    reply = lease.execute(ino, command, request_id)
-                except NotCachedError as missing:
-                    missing_ino = missing.ino
-                    missing_name = missing.name
-                else:
-                    if reply is not None or has_waited_for_grant or not lease.has_pending_entries:
-                        self._leases.limit_memory()
-                        return reply
-                    # The lease may have run out of quota or inode numbers, and the reply to its pending entries can
-                    # grant more. Wait only once, because with concurrent writers there are always pending entries.
-                    has_waited_for_grant = True
-                    await lease.wait_for_reply()
-                    continue
-                if missing_name is not None:
-                    await self._fetch_entry(lease, missing_ino, missing_name)
-                    continue
-            if not acquisitions_left:
-                return None
-            if not await self._acquirer.acquire_or_wait(missing_ino, ino, self._predict_removals(lease, command)):
-                return None
-            # A mere wait for another lease does not count, because the command would wait at the metaserver too.
-            if self._leases.find(missing_ino) is not None:
-                acquisitions_left -= 1
+            if lease is None:
+                if not await self._lease_inode(ino, ino, command, None, limits):
+                    return None
+                continue
+            if not lease.has_capacity:
+                await lease.wait_for_reply()
+                continue
+            reply, missing = self._apply_locally(lease, ino, command, request_id)
+            if missing is not None:
+                if missing.name is not None:
+                    await self._fetch_entry(lease, missing.ino, missing.name)
+                elif not await self._lease_inode(missing.ino, ino, command, lease, limits):
+                    return None
+            elif reply is None and limits.may_wait_for_grant and lease.has_pending_entries:
+                # The lease may have run out of quota or inode numbers, and the reply to its pending entries can grant
+                # more. Wait only once, because with concurrent writers there are always pending entries.
+                limits.may_wait_for_grant = False
+                await lease.wait_for_reply()
+            else:
+                self._leases.limit_memory()
+                return reply
+
+    def _apply_locally(
+        self, lease: HeldLease, ino: int, command: BaseCommand[ReplyT], request_id: int
+    ) -> tuple[ReplyT | None, _Missing | None]:
+        """Return a command's reply, or else what the local copy lacks. Both are None if the lease cannot run it."""
+        if isinstance(command, Remove) and command.directory:
+            self._acquirer.removals.on_rmdir(ino, lease.inodes.by_ino[ino].position_of(command.name))
+        try:
+            return lease.execute(ino, command, request_id), None
+        except NotCachedError as error:
+            return None, _Missing(error.ino, error.name)
+
+    async def _lease_inode(
+        self, ino: int, directory: int, command: BaseCommand[ReplyT], lease: HeldLease | None, limits: _RetryLimits
+    ) -> bool:
+        """Try to lease an inode that a command needs, and return whether another round is worthwhile.
+
+        The command works in `directory`, and `lease` is the one that has this directory, if any.
+        """
+        if not limits.acquisitions:
+            return False
+        if not await self._acquirer.acquire_or_wait(ino, directory, self._predict_removals(lease, command)):
+            return False
+        # A mere wait for another lease does not count, because the command would wait at the metaserver too.
+        if self._leases.find(ino) is not None:
+            limits.acquisitions -= 1
+        return True
 
     def _predict_removals(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> LeaseAhead | None:
         """Return the entries that are likely to be removed after this command, if it is a removal."""

@@ -86,8 +86,9 @@ class SmallFileUploader:
             async with asyncio.timeout(UPLOAD_TIMEOUT):
                 # Skip the upload during the cooldown. Otherwise a process that sends the journals of its predecessor
                 # would wait for the timeout once per journal, while its other leases expire.
-                for file_slice in slices if self._clock.monotonic() >= self._cooldown_until else []:
-                    uploaded[file_slice.offset] = await self._objects.upload_inline(command.ino, file_slice)
+                if self._clock.monotonic() >= self._cooldown_until:
+                    for file_slice in slices:
+                        uploaded[file_slice.offset] = await self._objects.upload_inline(command.ino, file_slice)
         except (CurveError, OSError) as error:
             if self._clock.monotonic() >= self._cooldown_until:
                 reason = str(error) or f"no reply within {UPLOAD_TIMEOUT:g} s"

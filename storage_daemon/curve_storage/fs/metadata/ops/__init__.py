@@ -12,6 +12,7 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `gc`: garbage collection, which works through the queues `unlinked_inodes` and `garbage_slices`.
 - `trash`, `trash_entries`: removed files and quota directories that can still be restored.
 - `snapshot_catalog`, `snapshot_pages`, `restores`, `sharing`: snapshots, clones and the objects that they share.
+- `captured_slices`: the data that files remove while a snapshot is being taken.
 - `referrals`, `other_partitions`: the names and the usage that belong to the file system's other partitions.
 - `stores`: the table of object stores, and the search for files to move to the cold store.
 - `store_space`, `reclaimable`, `space_reports`: how much of the object store is free, and how much can be freed.

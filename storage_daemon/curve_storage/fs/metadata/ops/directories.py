@@ -45,6 +45,8 @@ from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Re
 DIRECTORY_SIZE: Final = 4096
 MAX_RENAME_DEPTH: Final = 1000
 """The deepest level to which a directory can be moved. The check reads every ancestor, within one Raft command."""
+_NEXT_POSITION: Final = 0
+"""Stands for the directory's next unused position, where a position is expected."""
 INODE_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 decode_entry: Final = msgspec.msgpack.Decoder(DirEntry).decode
 
@@ -169,7 +171,6 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
     check_same_partition(request.parent, request.new_parent)
     source = get_directory(partition, request.parent)
     target = get_directory(partition, request.new_parent)
-    time = request.time
     entry = find_entry(partition, source.ino, request.name) or fail(errno.ENOENT)
     existing = find_entry(partition, target.ino, request.new_name)
     if existing is not None and request.no_replace:
@@ -180,33 +181,69 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
     # partition have the same inode number, although they stand for different directories.
     if existing is not None and existing.ino == entry.ino and not partition.is_referral(entry.ino):
         return UnlinkReply()
-    inode = _get_local_inode(partition, entry)
-    _check_not_quota_dir(inode)
+    inode = _get_renamable_inode(partition, entry)
     if source.quota_dir != target.quota_dir:
         fail(errno.EXDEV)
     _check_no_cycle(partition, inode, target)
-    if existing is not None and existing.ino == source.ino and not request.exchange:
-        # As in `mv -T a/b a`, the entry to replace is the directory that contains the moved one. That must fail, but
-        # the usual check below would find the directory empty, because the moved entry has been removed by then.
-        _check_removal(source, inode.is_directory)
-    _remove_entry(partition, source, request.name, entry, time)
+    renaming = _Renaming(partition, request, source, target, entry, inode)
     if existing is None:
+        return renaming.move()
+    return renaming.exchange_with(existing) if request.exchange else renaming.replace(existing)
+
+
+class _Renaming:
+    """The three ways to rename `entry`, which names `inode`, from the directory `source` to the directory `target`."""
+
+    def __init__(
+        self, partition: Partition, request: Rename, source: Inode, target: Inode, entry: DirEntry, inode: Inode
+    ) -> None:
+        self._partition = partition
+        self._request = request
+        self._source = source
+        self._target = target
+        self._entry = entry
+        self._inode = inode
+
+    def move(self) -> UnlinkReply:
+        """Give the inode a new name that is not in use."""
+        self._remove_old_name()
         # Within one directory the entry keeps its position, so that a concurrent listing returns it exactly once.
-        _add_entry(partition, target, request.new_name, inode, time, entry.position if source is target else 0)
+        self._add_new_name(self._entry.position if self._source is self._target else _NEXT_POSITION)
         return UnlinkReply()
-    existing_inode = _get_local_inode(partition, existing)
-    _check_not_quota_dir(existing_inode)
-    if request.exchange:
-        _check_no_cycle(partition, existing_inode, source)
-    else:
-        _check_removal(existing_inode, inode.is_directory)
-        _keep_in_trash(partition, target, request.new_name, existing_inode, time)
-    _remove_entry(partition, target, request.new_name, existing, time)
-    _add_entry(partition, target, request.new_name, inode, time, existing.position)
-    if request.exchange:
-        _add_entry(partition, source, request.name, existing_inode, time, entry.position)
+
+    def replace(self, existing: DirEntry) -> UnlinkReply:
+        """Give the inode the name of an existing entry, whose own inode loses that link."""
+        partition = self._partition
+        request = self._request
+        if existing.ino == self._source.ino:
+            # As in `mv -T a/b a`, the directory to replace contains the moved entry. Fail now, before it seems empty.
+            _check_removal(self._source, self._inode.is_directory)
+        self._remove_old_name()
+        replaced = _get_renamable_inode(partition, existing)
+        _check_removal(replaced, self._inode.is_directory)
+        _keep_in_trash(partition, self._target, request.new_name, replaced, request.time)
+        self._take_over(existing)
+        return _unlink(partition, replaced)
+
+    def exchange_with(self, existing: DirEntry) -> UnlinkReply:
+        """Give the inode the name of an existing entry, whose own inode gets the old name."""
+        partition = self._partition
+        self._remove_old_name()
+        other = _get_renamable_inode(partition, existing)
+        _check_no_cycle(partition, other, self._source)
+        self._take_over(existing)
+        _add_entry(partition, self._source, self._request.name, other, self._request.time, self._entry.position)
         return UnlinkReply()
-    return _unlink(partition, existing_inode)
+
+    def _take_over(self, existing: DirEntry) -> None:
+        _remove_entry(self._partition, self._target, self._request.new_name, existing, self._request.time)
+        self._add_new_name(existing.position)
+
+    def _remove_old_name(self) -> None:
+        _remove_entry(self._partition, self._source, self._request.name, self._entry, self._request.time)
+
+    def _add_new_name(self, position: int) -> None:
+        _add_entry(self._partition, self._target, self._request.new_name, self._inode, self._request.time, position)
 
 
 def detach_from_root(partition: Partition, name: bytes, time: int) -> None:
@@ -243,6 +280,13 @@ def _get_local_inode(partition: Partition, entry: DirEntry) -> Inode:
     if partition.is_referral(entry.ino):
         fail(errno.EBUSY)
     return partition.inode(entry.ino)
+
+
+def _get_renamable_inode(partition: Partition, entry: DirEntry) -> Inode:
+    """Return the inode of an entry that a rename affects. Fails with EBUSY for a referral or a quota directory."""
+    inode = _get_local_inode(partition, entry)
+    _check_not_quota_dir(inode)
+    return inode
 
 
 def _keep_in_trash(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
@@ -282,9 +326,9 @@ def _check_no_cycle(partition: Partition, moved: Inode, into: Inode) -> None:
     fail(errno.EXDEV)
 
 
-def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, position: int = 0) -> DirEntry:
+def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, position: int = _NEXT_POSITION) -> DirEntry:
     """Write the keys of a directory entry. The caller must update the counters of `parent` and mark it as changed."""
-    if not position:
+    if position == _NEXT_POSITION:
         position = parent.next_position
         parent.next_position -= 1
     entry = DirEntry(ino, position)
@@ -301,8 +345,10 @@ def delete_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEnt
     partition.count_name(parent.quota_dir, name, -1)
 
 
-def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:
-    """Add a directory entry for `inode`. `position` is its place in listings; 0 assigns the next unused one."""
+def _add_entry(
+    partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = _NEXT_POSITION
+) -> None:
+    """Add a directory entry for `inode`. `position` is its place in listings."""
     # A partition other than 0 may use only the names in the root that were assigned to it (see `referrals`).
     if parent.ino == ROOT_INO and partition.number and partition.get(keys.ACCEPTED_NAME + name) is None:
         fail(errno.EREMOTE)

@@ -48,7 +48,9 @@ def find_due(partition: Partition, *, early: bool = False) -> list[GarbageSlice]
         removed_before = _POSTPONED
         failed_before = max(retention_cutoff, partition.state.clock - _EARLY_RETRY_MS)
     else:
-        removed_before = max(slices.DUE_IMMEDIATELY + 1, min(retention_cutoff, store_space.held_since(partition)))
+        # Garbage that a dump holds back is not due, and garbage with the time DUE_IMMEDIATELY always is.
+        unheld_cutoff = min(retention_cutoff, store_space.held_since(partition))
+        removed_before = max(slices.DUE_IMMEDIATELY + 1, unheld_cutoff)
         failed_before = retention_cutoff
     due = _scan(partition, 0, removed_before) or _scan(partition, _POSTPONED, _POSTPONED + failed_before)
     return [GarbageSlice(key, keys.queued_ino_of(key), slices.decode_slice(value)) for key, value in due]

@@ -11,6 +11,7 @@ file has ever had, is an upper bound for those that it has now.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Final
 
 from curve_storage.fs.metadata import keys
@@ -36,6 +37,18 @@ _FEW_SLICES: Final = 2
 """A file that has never had more slices than this is removed without truncating it first."""
 
 
+@dataclass
+class _Budget:
+    """How many more inodes and slices one step may remove from deleted directories."""
+
+    inodes: int
+    slices: int
+
+    def spend_on(self, inode: Inode) -> None:
+        self.inodes -= 1
+        self.slices -= _weight(inode)
+
+
 def has_work(partition: Partition, query: GetGcWork) -> bool:
     """Return whether a `CollectGarbage` command would find inodes to remove."""
     return bool(unlinked_inodes.find_due(partition, 1, query) or partition.scan_prefix(keys.DELETED_DIR, 1))
@@ -55,7 +68,10 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
 
 
 def _remove_unlinked(partition: Partition, due: list[Pair]) -> None:
-    """Remove as many inodes as fit into one step. Each is given by its key in the queue, and any key in the index."""
+    """Remove as many inodes as fit into one step.
+
+    Each is given by its key in the queue, and by its key in the queue's index, which is empty if it has none.
+    """
     work = 0
     for key, index_key in due:
         inode = partition.inode(keys.queued_ino_of(key))
@@ -114,48 +130,54 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
 def mark_deleted(partition: Partition, directory: int, position: int = 0) -> None:
     """Queue a directory for recursive removal.
 
-    `position` records up to where its entries are already removed, so that scans need not skip their tombstones.
+    `position` records up to where its entries are already removed, so that scans need not step over the markers
+    that the database keeps for deleted keys.
     """
     partition.put(keys.key(keys.DELETED_DIR, directory), position.to_bytes(8))
 
 
-def _remove_deleted_dirs(partition: Partition, deleted_dirs: list[tuple[bytes, bytes]]) -> None:
-    """Remove a bounded number of entries and inodes from the directories that are queued for removal.
-
-    There is no recursion: a subdirectory loses its entry and joins the queue. Each directory's entries are read from
-    its listing index, the POSITION keys, starting after the position that its queue entry records. If a file cannot be
-    removed completely, its entry stays, so that the next step continues with it.
-    """
-    remaining = _MAX_INODES_PER_STEP
-    work = 0
-    for queue_key, emptied_up_to in deleted_dirs:
-        (ino,) = keys.unpack(queue_key, 1)
-        start = keys.key(keys.POSITION, ino, int.from_bytes(emptied_up_to) + 1)
-        for key, value in partition.scan(start, keys.key(keys.POSITION, ino + 1), remaining):
-            # A value of the listing index is the entry's inode number, followed by its name.
-            inode = partition.inode(int.from_bytes(value[:8]))
-            name = value[8:]
-            if inode.is_directory:
-                mark_deleted(partition, inode.ino)
-            # The file's other names are in the same quota directory. The last of them removes it.
-            elif inode.links > 1:
-                inode.links -= 1
-                partition.mark_changed(inode)
-            elif work >= slices.MAX_SLICES_PER_STEP or not _destroy(partition, inode):
-                return
-            partition.delete(key)
-            partition.delete(keys.key(keys.ENTRY, ino) + name)
-            partition.count_name(inode.quota_dir, name, -1)
-            mark_deleted(partition, ino, keys.position_of(key))
-            remaining -= 1
-            work += _weight(inode)
-        if not remaining:
+def _remove_deleted_dirs(partition: Partition, queued: list[Pair]) -> None:
+    """Empty and remove as many of the directories that `mark_deleted` has queued as fit into one step."""
+    budget = _Budget(inodes=_MAX_INODES_PER_STEP, slices=slices.MAX_SLICES_PER_STEP)
+    for queue_key, emptied_up_to in queued:
+        ino = keys.first_number(queue_key)
+        if not _empty_directory(partition, ino, int.from_bytes(emptied_up_to), budget):
             return
-        # The scan ended before its limit, so the directory is empty now.
         directory = partition.inode(ino)
-        work += _weight(directory)
+        budget.spend_on(directory)
         _destroy(partition, directory)
         partition.delete(queue_key)
-        remaining -= 1
-        if not remaining or work >= slices.MAX_SLICES_PER_STEP:
+        if budget.inodes <= 0 or budget.slices <= 0:
             return
+
+
+def _empty_directory(partition: Partition, directory: int, emptied_up_to: int, budget: _Budget) -> bool:
+    """Remove a directory's entries after the position `emptied_up_to`. Return False if another step is needed."""
+    start = keys.key(keys.POSITION, directory, emptied_up_to + 1)
+    for key, value in partition.scan(start, keys.key(keys.POSITION, directory + 1), budget.inodes):
+        ino, name = keys.listed_entry(value)
+        inode = partition.inode(ino)
+        if not _drop_link(partition, inode, budget):
+            # The entry stays, so that the next step continues with this file.
+            return False
+        partition.delete(key)
+        partition.delete(keys.key(keys.ENTRY, directory) + name)
+        partition.count_name(inode.quota_dir, name, -1)
+        mark_deleted(partition, directory, keys.position_of(key))
+        budget.spend_on(inode)
+    # If the scan has not reached its limit, it has found all entries.
+    return budget.inodes > 0
+
+
+def _drop_link(partition: Partition, inode: Inode, budget: _Budget) -> bool:
+    """Deal with an inode that is about to lose an entry in a deleted directory. Return False if that is unfinished."""
+    if inode.is_directory:
+        # There is no recursion. The subdirectory joins the queue, and a later step empties it.
+        mark_deleted(partition, inode.ino)
+        return True
+    if inode.links > 1:
+        # The file's other names are in the same quota directory. The last of them removes it.
+        inode.links -= 1
+        partition.mark_changed(inode)
+        return True
+    return budget.slices > 0 and _destroy(partition, inode)

@@ -83,20 +83,22 @@ def replay_journal(
     if request.last:
         del session.journals[request.lease]
         leases.end(partition, request.lease)
-    # Only a live lease is renewed. The reply for any other has no grant, so the mount makes no further changes.
-    if (lease := partition.state.leases.get(request.lease)) is None or lease.reinstated:
-        if lease is not None and changes:
+    lease = partition.state.leases.get(request.lease)
+    # Without a grant, the mount makes no further changes and ends the lease.
+    reply = ReplayReply(applied=applied, journal_open=not request.last)
+    if lease is None:
+        return reply
+    if lease.reinstated:
+        if changes:
             # Keep other mounts waiting until the journal's remaining batches have arrived.
             lease.last_seen = max(lease.last_seen, partition.state.clock)
-        return ReplayReply(applied=applied, journal_open=not request.last)
+        return reply
     lease.used_bytes += added_bytes
     lease.used_files += added_files
-    if partition.has_too_much_deleted(partition.get_quota_dir(lease.quota_dir)):
-        # Without a grant, the mount ends the lease.
-        return ReplayReply(applied=applied, journal_open=True)
-    return ReplayReply(
-        applied=applied, journal_open=True, grant=leases.renew(partition, request.lease, request.need_inos)
-    )
+    may_grow = not partition.has_too_much_deleted(partition.get_quota_dir(lease.quota_dir))
+    if may_grow:
+        reply.grant = leases.renew(partition, request.lease, request.need_inos)
+    return reply
 
 
 def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) -> None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata import keys, promises, sessions
 from curve_storage.fs.metadata.ops import attributes, read_leases
 from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.sessions import MountSession
@@ -166,7 +166,8 @@ def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> li
         while pending and remaining:
             key, value = pending.pop(0)
             remaining -= 1
-            inode = partition.peek(int.from_bytes(value[:8]))
+            ino, name = keys.listed_entry(value)
+            inode = partition.peek(ino)
             if inode is None:
                 continue
             is_wanted = inode.is_file or (inode.is_directory and entries.recursive)
@@ -174,7 +175,7 @@ def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> li
                 inode.lease = leased.lease
                 partition.mark_changed(inode)
                 parent, position = keys.unpack(key, 2)
-                added.append(LeasedEntry(parent, value[8:], position, inode))
+                added.append(LeasedEntry(parent, name, position, inode))
                 if inode.entries:
                     # Go depth first: a subdirectory's entries come before the rest of its parent's.
                     pending = _scan_positions(partition, inode.ino, 0, remaining) + pending
@@ -205,27 +206,12 @@ def renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     """
     state = partition.state
     lease = state.leases[lease_id]
-    # A quarter of these amounts is granted below, so starting from them caps the share.
-    free_bytes = 4 * _SHARE_BYTES
-    free_files = 4 * _SHARE_FILES
     lease.last_seen = state.clock
     quota_dir = partition.get_quota_dir(lease.quota_dir)
-    # The limits of both the file system, which has the number 0, and the quota directory apply.
-    quotas = [(state.usage, 0)]
-    if quota_dir:
-        quotas.append((quota_dir.usage, quota_dir.ino))
-    for usage, within in quotas:
-        others = [each for each in partition.leases_in(within).values() if each is not lease]
-        if usage.max_bytes:
-            promised = sum(each.bytes - each.used_bytes for each in others)
-            promised += sum(each.bytes for each in partition.reservations_in(within))
-            free_bytes = min(free_bytes, usage.max_bytes - usage.bytes - promised)
-        if usage.max_files:
-            free_files = min(
-                free_files, usage.max_files - usage.files - sum(each.files - each.used_files for each in others)
-            )
-    lease.bytes = max(lease.bytes, lease.used_bytes + free_bytes // 4)
-    lease.files = max(lease.files, lease.used_files + free_files // 4)
+    free_bytes = promises.unpromised_bytes(state, quota_dir, except_lease=lease_id)
+    free_files = promises.unpromised_files(state, quota_dir, except_lease=lease_id)
+    lease.bytes = max(lease.bytes, lease.used_bytes + min(_SHARE_BYTES, free_bytes // 4))
+    lease.files = max(lease.files, lease.used_files + min(_SHARE_FILES, free_files // 4))
     grant = LeaseGrant(lease_id, lease.bytes, lease.files)
     # The mount numbers the files that it creates locally. It gets no range if the partition's numbers have run out.
     if need_inos and state.ino_counter + INO_RANGE_SIZE < 1 << INO_BITS:

@@ -59,16 +59,16 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
     if chosen := referrals.choose_partition(partition, request.candidates):
         return UsageReply(referral=referrals.add(partition, AddReferral(request.name, chosen, request.time)).ino)
     mode = stat.S_IFDIR | stat.S_IMODE(request.mode & 0xFFFF)
-    root = directories.create_inode(partition, CreateInode(ROOT_INO, request.name, mode, 0, 0, 0, request.time)).inode
-    assert root is not None
-    # `root` is the new directory. A requested group other than 0 replaces the one that it has inherited if the file
-    # system's root is setgid.
-    root.uid, root.gid = request.uid, request.gid or root.gid
+    creation = CreateInode(ROOT_INO, request.name, mode, umask=0, uid=0, gid=0, time=request.time)
+    inode = directories.create_inode(partition, creation).inode
+    assert inode is not None
+    inode.uid = request.uid
+    # Unless a group is requested, keep the one that the directory has inherited if the root is setgid.
+    inode.gid = request.gid or inode.gid
     # A quota directory is recognized by being its own `quota_dir`.
-    root.quota_dir = root.ino
-    quota_dir = QuotaDirectory(
-        root.ino, request.name, QuotaUsage(root.charged_bytes, 1, request.max_bytes, request.max_files)
-    )
+    inode.quota_dir = inode.ino
+    usage = QuotaUsage(bytes=inode.charged_bytes, files=1, max_bytes=request.max_bytes, max_files=request.max_files)
+    quota_dir = QuotaDirectory(inode.ino, request.name, usage)
     partition.store_quota_dir(quota_dir)
     return UsageReply(usage=quota_dir.usage)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from curve_storage.fs.metadata import promises
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import Reservation
 from curve_storage.fs.protocol.model import MAX_INT64
@@ -36,7 +37,7 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
     request in which both are 0 releases the reservation.
     """
     reservations = partition.state.reservations
-    old = partition.reservation(session, request.quota_dir)
+    old = promises.find_reservation(partition.state, session, request.quota_dir)
     # A recalled reservation only shrinks. It covers the staged writes until the mount has committed them.
     if old is not None and old.recalled and request.staged:
         old.bytes = min(old.bytes, request.staged)
@@ -45,7 +46,7 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
         reservations.remove(old)
         if old.recalled:
             return ReserveReply(recalled=True)
-    free = partition.unpromised_bytes(request.quota_dir)
+    free = _reservable_bytes(partition, request.quota_dir)
     needed = request.staged + request.wanted
     # No quota applies, so nothing has to be recorded.
     if free == MAX_INT64:
@@ -61,9 +62,18 @@ def reserve(partition: Partition, session: int, request: ReserveQuota) -> Reserv
     return ReserveReply(reserved_bytes=granted)
 
 
+def _reservable_bytes(partition: Partition, ino: int) -> int:
+    """Return the bytes that can still be reserved in the quota directory `ino`, or MAX_INT64 if no limit applies."""
+    quota_dir = partition.get_quota_dir(ino)
+    # Nothing can be reserved in a quota directory that is deleted, is in the trash or may not grow.
+    if ino and (quota_dir is None or quota_dir.in_trash or partition.has_too_much_deleted(quota_dir)):
+        return 0
+    return promises.unpromised_bytes(partition.state, quota_dir)
+
+
 def recall(partition: Partition, request: RecallReservations) -> Reply:
     """Ask the holders of a quota directory's reservations to release them. They find out at their next renewal."""
-    for reservation in partition.reservations_in(request.quota_dir):
+    for reservation in promises.reservations_in(partition.state, request.quota_dir):
         reservation.recalled = True
     return Reply()
 

@@ -59,8 +59,8 @@ decode: Final = msgspec.msgpack.Decoder(Restore).decode
 
 def begin(partition: Partition, session: int, request: BeginRestore) -> RestoresReply:
     """Start to restore a quota directory, by reserving consecutive inode numbers for it and its contents."""
-    # This takes the next free number. Its argument matters only when a mount runs commands under a lease.
-    ino = partition.allocate_ino(0)
+    # This takes the next free number, because only a mount with a lease chooses numbers itself.
+    ino = partition.allocate_ino(chosen=0)
     partition.state.ino_counter += request.inodes
     if partition.state.ino_counter >> INO_BITS:
         fail(errno.ENOSPC)

@@ -19,10 +19,9 @@ After each change of a record, `_store` applies this table:
     none    one                         The record is dropped, and that file has the slice alone.
     none    none                        The record is dropped, and the objects become garbage.
 
-Taking a snapshot is called a *capture*. It pauses the writers to fix its point in time, and soon *resumes* them. It
-adds its holds page by page. A slice that a file removes meanwhile may not have its hold yet, so it gets a temporary
-one until the capture ends, unless it is known to be newer than the snapshot. A CAPTURED key, or *marker*, records which
-of the two applies to a slice: it is empty for a temporary hold, and NOT_HELD for a newer slice.
+For example, a snapshot of a file creates the record with one hold, and a clone of the snapshot adds a borrower. The
+file then overwrites the slice, which clears `original`. When the snapshot is deleted too, only the clone is left, so
+the record is dropped, and the slice is the clone's own.
 """
 
 from __future__ import annotations
@@ -39,14 +38,8 @@ from curve_storage.fs.protocol.model import CHUNK_SIZE, Inode, Slice, SliceObjec
 from curve_storage.fs.protocol.requests.base import encode
 from curve_storage.fs.protocol.snapshots import InlineReference
 
-NOT_HELD: Final = b"\1"
-"""The value of a CAPTURED key whose slice is newer than the snapshot. Any other such key stands for a reference."""
 _SHARED_GARBAGE: Final = 1 << 63
-"""Set in the fourth number of the garbage key of a formerly shared slice, so that it differs from all other keys.
-
-An ordinary garbage key is (time, inode, sequence number, the inode's `layout` counter, quota directory). A shared slice
-may have outlived its inode, so the number and the session of its objects take the third and fourth places instead.
-"""
+"""Set in the garbage key of a formerly shared slice, so that it differs from all ordinary ones."""
 _INLINE: Final = 1 << 63
 """Set in the second number of the key of an inline slice's record. No session ID is that high."""
 _RECORD_BYTES: Final = 80
@@ -62,8 +55,8 @@ class SharedSlice(msgspec.Struct, array_like=True):
         original: Whether the owner's file still has the slice.
         borrowers: The number of restored and cloned files that have it. Each is in another quota directory.
         holds: The number of references from snapshots.
-        borrower_dirs: The exclusive or of the inode numbers of the borrowers' quota directories. Each is applied once
-            when it borrows and once when it stops, so when one borrower is left, this is its number.
+        borrower_dirs: The exclusive or of the inode numbers of the borrowers' quota directories. It identifies the last
+            borrower without a list: if A and B borrow and A stops, it is A ^ B ^ A, which is B.
     """
 
     file_slice: Slice
@@ -135,9 +128,9 @@ def is_shared(partition: Partition, ino: int, file_slice: Slice) -> bool:
 def hold(partition: Partition, quota_dir: int, key: bytes, file_slice: Slice) -> None:
     """Add a snapshot's reference to a slice, so that its data is kept even if the file removes it.
 
-    The file must have had the slice at some time since the capture of the snapshot began.
+    The file must have had the slice at some time since the taking of the snapshot began.
     """
-    # Without a record, the file must still have the slice, because its removal would have created one.
+    # Without a record, the file still has the slice, because `captured_slices` would have held it at its removal.
     record = _take(partition, key) or SharedSlice(file_slice, quota_dir)
     record.holds += 1
     _store(partition, key, record)
@@ -167,29 +160,9 @@ def _count_borrower(partition: Partition, record: SharedSlice, quota_dir: int, s
     partition.space_change(quota_dir).borrowed += sign * record.file_slice.length
 
 
-def exclude_from_captures(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> None:
-    """Mark a new slice as not belonging to the snapshots that are still being copied and predate it.
-
-    Otherwise a writer that overwrites its files would fill the store while a large snapshot is being taken.
-    """
-    for snapshot_id, capture in partition.state.captures.items():
-        # Only after the writers have been resumed is a new slice certain to be later than the point in time.
-        if capture.is_resumed and capture.covers(inode.quota_dir):
-            marker = keys.key(keys.CAPTURED, snapshot_id) + key_of_slice(inode.ino, seq, file_slice)
-            # An existing marker may stand for a temporary hold, which the end of the capture must still drop.
-            if partition.get(marker) is None:
-                partition.put(marker, NOT_HELD)
-
-
 def remove_from_file(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> bool:
     """Drop a file's reference to a slice. Return False if it was not shared, so that its objects are now garbage."""
     key = key_of_slice(inode.ino, seq, file_slice)
-    for snapshot_id, capture in partition.state.captures.items():
-        marker = keys.key(keys.CAPTURED, snapshot_id) + key
-        if capture.covers(inode.quota_dir) and partition.get(marker) is None:
-            # The snapshot may not have reached this slice yet. The marker lets the end of the capture drop this hold.
-            partition.put(marker, b"")
-            hold(partition, inode.quota_dir, key, file_slice)
     if (record := _take(partition, key)) is None:
         return False
     # Borrowers are always in other quota directories, so a file in the owner's is the original one.
@@ -212,9 +185,9 @@ def _take(partition: Partition, key: bytes) -> SharedSlice | None:
 
 def _store(partition: Partition, key: bytes, record: SharedSlice) -> None:
     """Store a record if its slice is still shared, and queue the objects for deletion if nothing refers to them."""
-    change = partition.space_change(record.quota_dir)
+    owner_usage = partition.space_change(record.quota_dir)
     if record.holds or record.files > 1:
-        record.count(change)
+        record.count(owner_usage)
         partition.put(key, encode(record))
         return
     partition.delete(key)
@@ -222,9 +195,17 @@ def _store(partition: Partition, key: bytes, record: SharedSlice) -> None:
         # Only one clone has the slice, and becomes its owner. With one borrower, `borrower_dirs` is its directory.
         _count_borrower(partition, record, record.borrower_dirs, -1)
     elif not record.original and record.file_slice.objects is not None:
-        ino, session, number = keys.unpack(key, 3)
-        # The time 0 would make the garbage due at once, without a retention period for readers.
-        time = max(1, partition.state.clock)
-        garbage = keys.key(keys.GARBAGE, time, ino, number, _SHARED_GARBAGE | session, record.quota_dir)
-        partition.put(garbage, encode(record.file_slice))
-        change.garbage += record.file_slice.length
+        partition.put(_garbage_key(partition, key, record.quota_dir), encode(record.file_slice))
+        owner_usage.garbage += record.file_slice.length
+
+
+def _garbage_key(partition: Partition, shared_key: bytes, quota_dir: int) -> bytes:
+    """Return the key under which the objects of a formerly shared slice are queued for deletion.
+
+    An ordinary key identifies a slice by two counters of its inode. This slice may have outlived its inode, so the
+    number and the session of its objects take their places.
+    """
+    ino, session, number = keys.unpack(shared_key, 3)
+    # The time 0 would make the garbage due at once, without a retention period for readers.
+    time = max(1, partition.state.clock)
+    return keys.key(keys.GARBAGE, time, ino, number, _SHARED_GARBAGE | session, quota_dir)

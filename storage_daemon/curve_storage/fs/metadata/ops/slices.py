@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import sharing, store_space
+from curve_storage.fs.metadata.ops import captured_slices, sharing, store_space
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
@@ -137,7 +137,7 @@ def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice)
     is_borrowed = file_slice.objects is not None and file_slice.objects.origin != 0
     # A snapshot that is being taken (a capture) need not keep data that was written after its point in time.
     if partition.state.captures and not (file_slice.is_hole or is_borrowed):
-        sharing.exclude_from_captures(partition, inode, seq, file_slice)
+        captured_slices.mark_newer(partition, inode, seq, file_slice)
 
 
 def _count_inline(partition: Partition, inode: Inode, file_slice: Slice, sign: int) -> None:
@@ -159,8 +159,11 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     if file_slice.data:
         _count_inline(partition, inode, file_slice, -1)
     seq = keys.seq_of(key)
-    if partition.state.has_shared and sharing.remove_from_file(partition, inode, seq, file_slice):
-        return
+    if partition.state.has_shared:
+        if partition.state.captures:
+            captured_slices.hold_before_removal(partition, inode, seq, file_slice)
+        if sharing.remove_from_file(partition, inode, seq, file_slice):
+            return
     if file_slice.objects is not None:
         time = _garbage_time(partition, inode)
         # Compaction reuses sequence numbers, so the key is unique only with `layout`, which counts the compactions.

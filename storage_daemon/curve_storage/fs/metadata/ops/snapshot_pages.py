@@ -6,7 +6,8 @@ list of inodes, names and slices. Its file data is not copied: each page holds r
 A *slice* is the record of one written range of a file, and an *inline* one contains its data. A *write lease* lets a
 mount make changes that the metaservers do not have yet. The steps of a capture are:
 
-1. `begin` stops granting write leases. From now on, the slices that the source's files remove are kept.
+1. `begin` stops granting write leases. From now on, the slices that the source's files remove are kept (see
+   `captured_slices`).
 2. `quiesce` fails until the existing leases have ended, so that the snapshot lacks no change. If the snapshot spans
    partitions, it also *freezes* each of them, which delays all changes, so that their views show the same instant.
 3. The client opens a point-in-time view of the metadata, and `resume` lets the writers continue.
@@ -28,7 +29,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import sharing, slices
+from curve_storage.fs.metadata.ops import captured_slices, sharing, slices
 from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.state import Capture, InodeLease
 from curve_storage.fs.protocol.model import CHUNK_SIZE, ROOT_INO, Slice
@@ -127,7 +128,7 @@ def end(partition: Partition, request: EndCapture) -> Reply:
     """
     partition.state.captures.pop(request.id, None)
     # Each call does a bounded amount of work: a batch of kept slices or, once none are left, one page.
-    if _release_kept_slices(partition, request.id):
+    if captured_slices.release(partition, request.id, _REFERENCES_PER_STEP):
         return Reply(errno.EINPROGRESS)
     if not request.drop:
         return Reply()
@@ -135,18 +136,6 @@ def end(partition: Partition, request: EndCapture) -> Reply:
     # ended there. That session may still be open here, and its delayed `begin` would start a capture that nobody ends.
     _mark_dropped(partition, request.id)
     return Reply(errno.EINPROGRESS if _remove_one_page(partition, request.id) else 0)
-
-
-def _release_kept_slices(partition: Partition, snapshot_id: int) -> bool:
-    """Release one batch of the slices that were kept during a capture. Return False if there were none."""
-    prefix = keys.key(keys.CAPTURED, snapshot_id)
-    found = partition.scan_prefix(prefix, _REFERENCES_PER_STEP)
-    for key, value in found:
-        # NOT_HELD marks a slice that was written after step 3. The snapshot cannot contain it, so it was not kept.
-        if value != sharing.NOT_HELD:
-            sharing.release(partition, key.removeprefix(prefix))
-        partition.delete(key)
-    return bool(found)
 
 
 def _remove_one_page(partition: Partition, snapshot_id: int) -> bool:

@@ -150,8 +150,8 @@ def report_store(partition: Partition, request: ReportStore) -> Reply:
         capacity=request.capacity,
         free=request.free,
         limit=max(request.limit, request.capacity),
-        # `request.usage` is from just before the measurement. Taking the higher figure makes `free_bytes` count the
-        # garbage that was collected since as free, or the trash would be purged for it.
+        # The usage may have fallen since just before the measurement, when it was `request.usage`. The higher figure
+        # makes `free_bytes` count the difference as free. Otherwise trash could be purged needlessly.
         usage=max(request.usage, partition.space().total),
         reported_at=partition.state.clock,
         reported_wall=partition.state.wall,
@@ -196,8 +196,13 @@ def hold_garbage(partition: Partition, request: HoldGarbage) -> Reply:
     """
     now = partition.state.clock
     holds = [(start, end) for start, end in load(partition).holds if end > now]
-    start, end = holds.pop() if len(holds) >= _MAX_HOLDS else (now, now)
-    return update(partition, holds=[*holds, (start, max(end, now + request.seconds * 1000))])
+    start = now
+    end = now + request.seconds * 1000
+    if len(holds) >= _MAX_HOLDS:
+        # Extend the last period instead of adding one.
+        start, last_end = holds.pop()
+        end = max(end, last_end)
+    return update(partition, holds=[*holds, (start, end)])
 
 
 def held_since(partition: Partition) -> int:

@@ -91,22 +91,35 @@ def purge(partition: Partition, ids: list[int]) -> Reply:
         if (entry := trash_entries.find(partition, entry_id)) is None:
             continue
         trash_entries.remove(partition, entry)
-        # Remember the newest purged entry of each directory, so that a restore can tell that it would be incomplete.
-        # The record is deleted together with the directory's inode, so none is written if that is already gone.
-        last = partition.get(key := keys.key(keys.PURGED, entry.parent))
-        if (last is None or trash_entries.decode(last).id < entry.id) and partition.peek(entry.parent) is not None:
-            partition.put(key, encode(entry))
+        _remember_purged(partition, entry)
         if entry.is_quota_dir:
             quotas.destroy(partition, entry.ino)
-        # The inode may have another name, under which a mount has leased it. Unlike `inode`, `peek` does not fail then.
-        # It reads the stored inode, so prefer the one that an earlier entry of this batch has changed.
-        elif (inode := partition.inodes.get(entry.ino) or partition.peek(entry.ino)) is not None:
-            inode.trash_links -= 1
-            partition.mark_changed(inode)
-            if not (inode.links or inode.trash_links):
-                # Queue the inode for garbage collection, which removes it after its own retention period.
-                unlinked_inodes.retain(partition, inode)
+        else:
+            _drop_trash_link(partition, entry.ino)
     return Reply()
+
+
+def _remember_purged(partition: Partition, entry: TrashEntry) -> None:
+    """Record the newest purged entry of a directory, so that a restore can tell that it would be incomplete."""
+    key = keys.key(keys.PURGED, entry.parent)
+    recorded = partition.get(key)
+    is_newest = recorded is None or trash_entries.decode(recorded).id < entry.id
+    # The record is deleted together with the directory's inode, so none is written if that is already gone.
+    if is_newest and partition.peek(entry.parent) is not None:
+        partition.put(key, encode(entry))
+
+
+def _drop_trash_link(partition: Partition, ino: int) -> None:
+    """Count one entry less for an inode, and queue it for garbage collection if it has no other entry or name."""
+    # The inode may have another name, under which a mount has leased it. Unlike `inode`, `peek` does not fail then.
+    # It reads the stored inode, so prefer the one that an earlier entry of this batch has changed.
+    inode = partition.inodes.get(ino) or partition.peek(ino)
+    if inode is None:
+        return
+    inode.trash_links -= 1
+    partition.mark_changed(inode)
+    if not (inode.links or inode.trash_links):
+        unlinked_inodes.retain(partition, inode)
 
 
 def expire(partition: Partition, request: ExpireTrash) -> ExpireTrashReply:
@@ -156,11 +169,9 @@ def _find_beyond_limits(partition: Partition) -> Due | None:
         excess_entries = usage.trash_entries - (quota_dir.usage.max_files or MAX_INT64)
         if excess_bytes > 0 or excess_entries > 0:
             return Due(_take(_least_needed(partition, ino), excess_bytes, excess_entries), early=True)
-        # A directory may not grow while it has too many bytes in deleted files, including those in the trash. Unlike
-        # the test above, that limit counts extended attributes, which could otherwise block the directory until they
-        # expire. The bytes that only await garbage collection (`unlinked`) are left out, because they are freed without
-        # any further purging.
-        if quota_dir.has_too_much_deleted(usage.unlinked):
+        # A directory may not grow while its deleted files are too large. That limit also counts extended attributes,
+        # so trash that has passed the test above can exceed it. `unlinked` bytes are freed without any purging.
+        if quota_dir.has_too_much_deleted(exempt_bytes=usage.unlinked):
             return Due(_least_needed(partition, ino), early=True)
     return None
 

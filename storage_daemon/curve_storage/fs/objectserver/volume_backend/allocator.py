@@ -87,11 +87,14 @@ class Allocator:
 
         Each extent costs a request to a chunkserver, so an object is split only if the whole volume has no gap for it.
         """
-        choose = partial(self._choose_extents, name, size)
+
+        async def choose(*, contiguous: bool) -> list[Extent]:
+            return await self._database.run(lambda: self._choose_extents(name, size, contiguous=contiguous))
+
         try:
-            return await self.retry_with_more_space(partial(self._database.run, partial(choose, contiguous=True)))
+            return await self.retry_with_more_space(lambda: choose(contiguous=True))
         except NoSpace:
-            return await self._database.run(partial(choose, contiguous=False))
+            return await choose(contiguous=False)
 
     def _choose_extents(self, name: str, size: int, *, contiguous: bool) -> list[Extent]:
         """Choose free extents for an object.

@@ -154,16 +154,17 @@ class Index:
     def _allocate(self, extent: Extent) -> None:
         """Cut an extent out of the free extent that contains it, and keep what is left on either side."""
         start, count = extent
-        first, length = self.free_run(start)
-        rest = first + length - start - count
-        if rest < 0:
+        gap_start, gap_count = self.free_run(start)
+        left_before = start - gap_start
+        left_after = (gap_start + gap_count) - (start + count)
+        if left_after < 0:
             raise Internal(f"cannot allocate {count} blocks at address {start}: they are not free")
-        if first < start:
-            self._rows("UPDATE free SET count = ? WHERE start = ?", start - first, first)
+        if left_before > 0:
+            self._rows("UPDATE free SET count = ? WHERE start = ?", left_before, gap_start)
         else:
-            self._rows("DELETE FROM free WHERE start = ?", first)
-        if rest:
-            self._rows("INSERT INTO free VALUES (?, ?)", start + count, rest)
+            self._rows("DELETE FROM free WHERE start = ?", gap_start)
+        if left_after:
+            self._rows("INSERT INTO free VALUES (?, ?)", start + count, left_after)
         self._rows("UPDATE totals SET free = free - ?", count)
 
     def _free(self, extent: Extent) -> None:

@@ -90,10 +90,13 @@ class Layout:
 
     def capacity(self, size: int) -> int:
         """Return the number of data blocks below the address `size`."""
-        whole = size // self.stripe
-        # Each whole stripe loses its index pages and a superblock. Stripe 0 also loses the rest of the head.
-        below = whole * (self.stripe - self.index - 1) - (self.head - 1) if whole else 0
-        return below + max(0, size - self.data(whole))
+        whole_stripes = size // self.stripe
+        in_partial_stripe = max(0, size - self.data(whole_stripes))
+        if not whole_stripes:
+            return in_partial_stripe
+        # Each stripe loses its index pages and a superblock. Stripe 0 also loses the journal and the backup.
+        per_stripe = self.stripe - self.index - 1
+        return whole_stripes * per_stripe - (self.journal + 1) + in_partial_stripe
 
     def pages(self, end: int) -> int:
         """Return how many index pages the used part of the volume has room for, given the block where it ends."""

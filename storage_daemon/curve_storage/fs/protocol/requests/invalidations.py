@@ -37,7 +37,8 @@ class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
     """Acknowledge invalidations, and wait briefly for further ones.
 
     Attributes:
-        term, number: The last invalidation that the mount has received.
+        term, number: The last invalidation that the mount has received: the Raft term of the leader that sent it, and
+            its serial number within that term.
         unfinished: The inodes that it is still invalidating, whichever leader has asked for that.
         late: Inodes that it may cache for another HOLD_SECONDS, because its kernel was late to process a reply.
     """

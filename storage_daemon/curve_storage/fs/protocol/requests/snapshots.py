@@ -1,4 +1,8 @@
-"""Requests that take, list and delete snapshots. They need an administrator's token. See `fs.snapshots`."""
+"""Requests that take, list and delete snapshots. They need an administrator's token. See `fs.snapshots`.
+
+A snapshot stores the inodes, names and slices of its source in *pages*. Its *capture* is the time during which it is
+being taken. It has a name only while it is complete, and is *unnamed* before that and after its deletion.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,8 @@ class SnapshotSpaceReply(Reply):
         held_by_deleted: What the snapshots of its tenant's deleted quota directories in the partition hold.
         deleted_limit: The limit for that, or None if there is none or this directory's own limit covers it.
         store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
-        inherited: What snapshots hold of the deleted directories whose successor it is, less what it still reads.
+        inherited: If it is a clone, what snapshots hold of its deleted sources, less what it still reads of that. Only
+            one clone of each source is charged for this; see `fs.metadata.ops.successors`.
     """
 
     directory: QuotaDirectory | None = None

@@ -1,0 +1,132 @@
+"""Decide to whom the segments at one position of a volume belong. This module performs no I/O.
+
+During a restore of the metadata, the copysets report all segments that a volume has had at a position, but not which of
+them is in use. That follows from their *serial numbers*, which increase with each allocation. The volume records the
+serial number of its last rollback (`first_serial`), and each snapshot the range of those that it includes.
+
+For example, a volume gets snapshot 1, with the range 0 to 110. It is rolled back twice, with the serial numbers 120 and
+130. A third rollback, with 140, was still unfinished when the metadata was lost:
+
+    Serial  The segment is...                                Its record
+    100     replaced, but in snapshot 1                      `HeldSegmentRecord` for snapshot 1
+    120     replaced, and in no snapshot                     `HeldSegmentRecord` for no snapshot
+    130     *current*: no finished rollback has replaced it  `SegmentRecord`
+    140     *pending*: from the unfinished rollback          none, until that rollback is repeated
+
+A held segment belongs to the snapshots with a number from `born` up to, but not including, `died`. A clone gets its
+segments in the same way as a rollback.
+
+Between two rollbacks, a position normally gets only one segment. It gets another if an allocation has failed, or if an
+earlier restore had to do without the copysets of the first. Such segments are *rivals*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from itertools import groupby, pairwise
+
+from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.restore.snapshot_ranges import SnapshotRanges
+from curve_storage.mds.state.records import DELETING, EntryRecord, EtcdRecord, HeldSegmentRecord, SegmentRecord
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes import chunk_ids
+
+
+def serial_of(segment: SegmentRecord) -> int:
+    return chunk_ids.serial_of(segment.first_chunk)
+
+
+@dataclass(slots=True)
+class Assignment:
+    """The records for the segments at one position. `is_ambiguous` means that the writer may use another rival."""
+
+    records: list[EtcdRecord] = field(default_factory=list)
+    is_ambiguous: bool = False
+
+
+class SegmentAssigner:
+    """Assigns the segments of one volume.
+
+    `traces` is what the copysets have reported about the volume, and `unreached` are those that have not answered.
+    """
+
+    def __init__(
+        self, entry: EntryRecord, snapshots: SnapshotRanges, traces: VolumeTraces, unreached: Collection[CopysetKey]
+    ) -> None:
+        self._entry = entry
+        self._snapshots = snapshots
+        self._traces = traces
+        self._unreached = unreached
+
+    def assign(self, segments: list[SegmentRecord]) -> Assignment:
+        """Return the records for all segments that one position has had."""
+        result = Assignment()
+        used: list[SegmentRecord] = []
+        for segment in sorted(segments, key=serial_of):
+            if self.is_pending(segment):
+                # The repeated rollback stores a record with the same chunk IDs, unless the volume has been purged.
+                if self._entry.status == DELETING:
+                    result.records.append(segment.as_freed())
+            elif self._is_current(segment) or self._snapshots.including(serial_of(segment)):
+                used.append(segment)
+            else:
+                # It is held for no snapshot. After the restore, the snapshot cleaner discards its data and frees it.
+                result.records.append(HeldSegmentRecord(segment=segment, died=segment.born))
+        for _, rivals in groupby(used, self._period_of):
+            self._choose_among(sorted(rivals, key=self._last_allocation), result)
+        return result
+
+    def _choose_among(self, rivals: list[SegmentRecord], result: Assignment) -> None:
+        """Add the records of rivals, which are given oldest first, to `result`.
+
+        The newest one with data wins or, if none has any, the newest of all. Other rivals are freed if they are empty,
+        and otherwise held.
+        """
+        with_data = [each for each in rivals if self._may_have_data(each)]
+        kept = with_data or [rivals[-1]]
+        winner = kept[-1]
+
+        result.records += [each.as_freed() for each in rivals if each not in kept]
+        for loser, successor in pairwise(kept):
+            # No known rollback has replaced its data, so `retired` keeps the snapshot cleaner from discarding that.
+            died = min(self._death_of(loser), successor.born)
+            result.records.append(HeldSegmentRecord(segment=loser, died=died, retired=True))
+
+        if self._is_current(winner):
+            result.records.append(winner)
+            # Unless exactly one rival has data, it is unknown which of them the writer uses.
+            result.is_ambiguous |= len(rivals) > 1 and len(with_data) != 1
+        else:
+            result.records.append(HeldSegmentRecord(segment=winner, died=self._death_of(winner)))
+
+    def is_pending(self, segment: SegmentRecord) -> bool:
+        """Return whether a segment was allocated by the volume's unfinished clone or rollback."""
+        return self._entry.pending_clone is not None and serial_of(segment) >= self._entry.pending_clone.serial
+
+    def _is_current(self, segment: SegmentRecord) -> bool:
+        return serial_of(segment) >= self._entry.first_serial
+
+    def _period_of(self, segment: SegmentRecord) -> tuple[bool, int]:
+        """Return a value that is equal for the segments that were allocated between the same two rollbacks."""
+        return self._is_current(segment), self._snapshots.period_of(serial_of(segment))
+
+    def _last_allocation(self, segment: SegmentRecord) -> int:
+        """Return a number that orders segments by when their chunks were last allocated.
+
+        That is normally the serial number. A chunk that was allocated again after an earlier restore has a
+        *generation* instead, which is a later number from the same counter.
+        """
+        parts = self._traces.found.get(segment.first_chunk, {}).values()
+        return max((generation for part in parts for _, generation in part.generations), default=serial_of(segment))
+
+    def _may_have_data(self, segment: SegmentRecord) -> bool:
+        """Return whether a segment has data, or may have some in a copyset that has not answered."""
+        return self._traces.has_data.get(segment.first_chunk) or any(
+            (segment.pool, copyset) in self._unreached for copyset in set(segment.copyset_ids())
+        )
+
+    def _death_of(self, segment: SegmentRecord) -> int:
+        """Return the snapshot number just after the last snapshot that includes a segment, or `born` if none does."""
+        snapshots = self._snapshots.including(serial_of(segment))
+        return snapshots[-1] + 1 if snapshots else segment.born

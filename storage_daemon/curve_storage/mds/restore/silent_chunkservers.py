@@ -1,0 +1,64 @@
+"""Find the chunkservers for whose reports a restore of the metadata must wait. This module performs no I/O.
+
+A copyset that was added after the backup has no record, so the restore learns of it only when one of its members
+reports it. A chunkserver is *silent* until it has listed its replicas. The restore need not wait for every silent one,
+but only while they could be all the members of some copyset.
+
+For example, the copysets of a pool have three replicas in three zones. If only zones A and B have silent chunkservers,
+each copyset has a member in another zone, which has reported it. If a chunkserver in zone C is silent too, the restore
+waits for all of them.
+
+`tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began.
+"""
+
+from __future__ import annotations
+
+from curve_storage.mds.restore.pools import count_zones
+from curve_storage.mds.state.records import PoolRecord
+from curve_storage.mds.state.tables import Tables
+from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.reports import ClusterMonitor, DiskState
+
+
+def find_awaited(
+    tables: Tables, monitor: ClusterMonitor, latest_chunkservers: set[int], latest_pools: set[int]
+) -> list[int]:
+    """Return the IDs of the silent chunkservers that could hold a whole copyset.
+
+    `latest_chunkservers` and `latest_pools` are the IDs that were in use when the metadata was lost. Every disk stores
+    these lists, so they include what the backup lacks.
+    """
+    reported = _find_reported(monitor)
+    awaited: set[int] = set()
+
+    unknown_pools = latest_pools.difference(tables.pools, tables.deleted_pools)
+    if unknown_pools:
+        # Such a pool may have a single replica, on any chunkserver.
+        awaited |= latest_chunkservers - reported
+
+    # Nothing is known about these, so they may be in any pool and zone.
+    unregistered = latest_chunkservers - tables.chunkservers.keys()
+    for pool in tables.pools.values():
+        silent = (_chunkservers_of(tables, pool) | unregistered) - reported
+        could_hold_copyset = len(silent) >= pool.replicas and count_zones(tables, silent) >= pool.zones
+        if could_hold_copyset:
+            awaited |= silent
+    return sorted(awaited)
+
+
+def _find_reported(monitor: ClusterMonitor) -> set[int]:
+    """Return the chunkservers that have listed all their replicas."""
+    # The report of a failed disk may list no replicas although the disk has some, so it proves nothing.
+    return {
+        chunkserver
+        for chunkserver, state in monitor.servers.items()
+        if state.has_full_report and state.beat.disk is not DiskState.ERROR
+    }
+
+
+def _chunkservers_of(tables: Tables, pool: PoolRecord) -> set[int]:
+    """Return the chunkservers that are in use and registered for a pool, and those that hold one of its copysets."""
+    registered = {
+        each.id for each in tables.chunkservers.values() if each.place == pool.place and each.admin != RETIRED
+    }
+    return registered.union(tables.members_in.get(pool.id, ()))

@@ -1,0 +1,128 @@
+"""Find out which objects the backups of one volume (a *series*) use, so that the collector can delete the others.
+
+A backup writes a *checkpoint* object first, then its data as *packs*, and last its *index*, which lists all packs that
+it uses. While it runs, it has no index. It then uses what it has written itself, and the packs of an earlier backup,
+its *parent*.
+
+A mistake here would delete the data of a backup, so a listing of the store is not trusted to be complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.errors import CurveError, NotFound
+from curve_storage.snapshotclone.state.tasks import Task
+from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import BackupHeader, Index
+from curve_storage.snapshotclone.store.repository import (
+    DAMAGED,
+    UNREADABLE,
+    Repository,
+    backups_among,
+    checkpoint_name,
+    is_written_by,
+    pack_name,
+)
+
+
+@dataclass
+class Series:
+    """The objects of one volume's backups, and what those backups use.
+
+    Attributes:
+        objects: The size of each object by its name. Indexes are stored elsewhere, and are not among them.
+        running: The tasks of the backups that this cluster is making, by ID.
+        created_ms: When each complete and readable backup was taken, by its ID.
+        clusters: The IDs of the clusters that have made the backups.
+        merged_indexes: The packs and keys of those backups: one index for the encrypted ones (True), and one for the
+            plain ones (False).
+        unreadable: The error of an index that could not be read, if there is one.
+    """
+
+    id: str
+    objects: Mapping[str, int]
+    running: dict[str, Task]
+    created_ms: dict[str, int] = field(default_factory=dict)
+    clusters: set[str] = field(default_factory=set)
+    merged_indexes: dict[bool, Index] = field(default_factory=dict)
+    unreadable: CurveError | None = None
+
+    def add(self, index: Index) -> None:
+        """Count a complete backup."""
+        header = index.header
+        self.created_ms[header.id] = header.created_ms
+        self.clusters.add(header.cluster_id)
+        # To verify a pack, one needs its key and whether it is encrypted, which an index states for all its packs.
+        is_encrypted = bool(header.key)
+        merged = self.merged_indexes.setdefault(is_encrypted, Index(BackupHeader(id=header.id, key=header.key)))
+        merged.keys |= index.keys
+        merged.packs |= index.packs
+
+    @property
+    def is_usage_known(self) -> bool:
+        """Whether all packs in use are known. Otherwise nothing may be deleted."""
+        # Only its parent's index tells which packs a running backup shares, and the parent may have been deleted.
+        has_all_parents = all(parent in self.created_ms for task in self.running.values() for parent in task.parents)
+        return self.unreadable is None and has_all_parents
+
+    async def list_unused(self, *, keep: Collection[str]) -> list[str]:
+        """Return the names of the objects that no backup uses, except for those in `keep`."""
+        # A complete backup keeps its checkpoint, by which `read_series` finds it even if a listing omits its index.
+        used = {*map(checkpoint_name, self.created_ms), *keep}
+        for index in self.merged_indexes.values():
+            used |= {pack_name(pack) async for pack in cooperatively(index.packs)}
+        for backup_id in self.running:
+            used |= {name async for name in cooperatively(self.objects) if is_written_by(name, backup_id)}
+        # An object named DAMAGED plus a pack's name records that the pack is damaged. It stays while that pack is used.
+        return [name async for name in cooperatively(self.objects) if name.removeprefix(DAMAGED) not in used]
+
+
+async def read_series(context: TermContext, series_id: str, objects: Mapping[str, int]) -> Series:
+    """Read the indexes of a series, whose `objects` the caller has just listed."""
+    # The running backups are listed twice. The first list has those that finish during this call, whose index may be
+    # requested before it exists. The second has those that start meanwhile, and share the packs of their parents.
+    series = Series(series_id, objects, running=_list_running(context, series_id))
+    begun = backups_among(series_id, objects).union(series.running)
+    await _read_indexes(context.repository, series, begun)
+    await _find_cluster_in_checkpoints(context.repository, series, begun)
+    series.running |= _list_running(context, series_id)
+    return series
+
+
+def _list_running(context: TermContext, series_id: str) -> dict[str, Task]:
+    running = (task for task in context.table.tasks.values() if task.kind == "backup" and not task.ended)
+    return {task.id: task for task in running if format.series_of(task.id) == series_id}
+
+
+async def _read_indexes(repository: Repository, series: Series, begun: Collection[str]) -> None:
+    """Add the complete backups to `series`. `begun` has the IDs of the backups that have a checkpoint or are running.
+
+    The index of each of those is requested even if the store does not list it, in case the listing is wrong.
+    """
+    listed = await repository.list_ids(series.id)
+    for backup_id in sorted(listed.union(begun)):
+        try:
+            series.add(await repository.read_index(backup_id))
+        except NotFound as error:
+            # Normally the backup is unfinished or deleted. If its index is still listed, the store may be wrong.
+            if backup_id in listed and backup_id in await repository.list_ids(series.id):
+                series.unreadable = error
+        except UNREADABLE as error:
+            series.unreadable = error
+
+
+async def _find_cluster_in_checkpoints(repository: Repository, series: Series, begun: Collection[str]) -> None:
+    """Learn from a checkpoint whose series this is, if it has no index to tell that.
+
+    This lets a volume whose backups all fail get its space back too.
+    """
+    if series.clusters or series.unreadable:
+        return
+    for backup_id in sorted(begun):
+        if checkpoint := await repository.read_checkpoint(backup_id):
+            series.clusters.add(checkpoint.header.cluster_id)
+            return

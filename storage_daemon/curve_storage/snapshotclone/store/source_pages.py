@@ -1,0 +1,71 @@
+"""The pages and pieces of a snapshot before they are read, and the hints that let a backup skip the unchanged ones.
+
+A backup divides its source into *pieces* of data, and groups those into *pages* (see `format`). Each has an *identity*,
+which changes whenever its content may have changed, and is known without reading it. For example, that of a volume's
+piece contains the version of its chunk.
+
+With each piece, a backup stores its *digest*, the SHA-256 of its content, and a *hint* that ties the two together:
+
+    hint = lookup (a short hash of the identity) + proof (a hash of the identity and the digest)
+
+The next backup finds a stored piece by the lookup value of its own piece's identity. If it then computes the same hint,
+it shares the stored piece instead of reading the source. This module performs no I/O.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from curve_storage.snapshotclone.store.format import Content
+
+T = TypeVar("T")
+_LOOKUP_BYTES: Final = 8
+_PROOF_BYTES: Final = 16
+
+
+class SourcePiece(NamedTuple, Generic[T]):
+    """A piece of a snapshot that has not been read yet.
+
+    Attributes:
+        identity: Equal for two pieces only if their content is equal, whatever has happened to the cluster.
+        origin: What the source needs to read it.
+    """
+
+    number: int
+    size: int
+    identity: bytes
+    origin: T
+
+
+class SourcePage(NamedTuple, Generic[T]):
+    """A group of consecutive pieces of the snapshot that is being backed up, before they are read.
+
+    Two pages have the same `identity` only if all their pieces are equal, so an unchanged page need not be read.
+    """
+
+    content: Content
+    key: int
+    identity: bytes
+    progress_bytes: int
+    list_pieces: Callable[[], Sequence[SourcePiece[T]]]
+
+
+def lookup_of(identity: bytes) -> bytes:
+    """Return the lookup value of a piece or page of the source."""
+    return hashlib.sha256(b"lookup" + identity).digest()[:_LOOKUP_BYTES]
+
+
+def lookup_in(hint: bytes) -> bytes:
+    """Return the lookup value of a stored piece or page."""
+    return hint[:_LOOKUP_BYTES]
+
+
+def make_hint(identity: bytes, digest: bytes) -> bytes:
+    """Return the hint which says that the source with this identity has the content with this digest.
+
+    The identity of a chunk or an object contains random numbers that never leave the cluster. Whoever changes an
+    unencrypted backup therefore cannot forge a hint that makes later backups adopt other content.
+    """
+    return lookup_of(identity) + hashlib.sha256(b"proof" + identity + digest).digest()[:_PROOF_BYTES]
