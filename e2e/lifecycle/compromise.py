@@ -32,12 +32,12 @@ def replace_credentials(site: LifecycleInstallation) -> None:
     node = site.kube_cluster.nodes()[-1]
     with _intruder_in_pod(site, node.name) as process, _watch_secrets(site, node.name) as watches:
         assert watches.find_leaked(_list_secrets(site)), "the node's watches receive no keys to begin with"
-        before = _try_everything(process)
+        before = _try_everything(process, _describe_target(site, node.name))
         assert all(before.values()), f"the stolen credentials do not work to begin with: {before}"
         node.stop()
         _run_section(site, "Isolate the node", node.name)
         _run_section(site, "Replace Curve's credentials", node.name)
-        after = _try_everything(process)
+        after = _try_everything(process, _describe_target(site, node.name))
         site.progress.log(f"what the intruder can still use: {after}")
         assert not any(after.values()), f"stolen credentials still work: {after}"
         leaked = watches.find_leaked(_list_secrets(site))
@@ -90,49 +90,52 @@ def _run_section(site: LifecycleInstallation, heading: str, node: str) -> None:
             subprocess.run(["bash", "-ec", script], env=environment, check=True, timeout=2 * TIMEOUT)
 
 
-@contextmanager
-def _intruder_in_pod(site: LifecycleInstallation, compromised: str) -> Iterator[subprocess.Popen[str]]:
-    """Run the intruder in an MDS pod on another node, from which the network policies let it reach every server."""
-    pods = site.kube_cluster.get("pods", "-n", NAMESPACE, "-l", names.selector(CLUSTER))["items"]
+def _find_survivor(site: LifecycleInstallation, selector: str, compromised: str) -> dict[str, Any]:
+    """Return a running pod that has these labels and is not on the compromised node."""
+    pods: list[dict[str, Any]] = site.kube_cluster.get("pods", "-n", NAMESPACE, "-l", selector)["items"]
+    running = (
+        pod for pod in pods if pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]
+    )
+    return next(pod for pod in running if pod["spec"]["nodeName"] != compromised)
 
+
+def _describe_target(site: LifecycleInstallation, compromised: str) -> str:
+    """Return the cluster's present credentials and addresses, as an `intruder.Target` in JSON."""
     suffix = site.status().get("secretSuffix", "")
 
-    def survivor(component: str) -> dict[str, Any]:
-        candidates = (pod for pod in pods if pod["metadata"]["labels"][names.LABEL_COMPONENT] == component)
-        return next(pod for pod in candidates if pod["spec"]["nodeName"] != compromised)
-
     def address(component: str) -> str:
-        pod = survivor(component)
+        pod = _find_survivor(site, f"{names.selector(CLUSTER)},{names.LABEL_COMPONENT}={component}", compromised)
         return f"{pod['status']['podIP']}:{pod['spec']['containers'][0]['ports'][0]['containerPort']}"
 
     def secret(name: str) -> dict[str, str]:
         stored = site.kube_cluster.get("secret", f"{CLUSTER}-{name}{suffix}", "-n", NAMESPACE)["data"]
         return {key: base64.b64decode(value).decode() for key, value in stored.items()}
 
-    loot = intruder.Loot(
-        admin=secret("admin-tls"),
-        etcd=secret("etcd-client-tls"),
-        keyring=secret("keyring")["keyring.json"],
-        current_tls="/etc/curve/tls",
-        current_etcd_tls="/etc/curve-etcd-tls",
-        mds_address=address("mds"),
-        chunkserver_address=address("chunkserver"),
-        # The members restart and get new addresses. The Service always names those that run.
-        etcd_address=f"{CLUSTER}-etcd.{NAMESPACE}.svc:{address('etcd').rpartition(':')[2]}",
+    valid = intruder.Credentials(
+        admin=secret("admin-tls"), etcd=secret("etcd-client-tls"), keyring=secret("keyring")["keyring.json"]
     )
+    target = intruder.Target(
+        valid, mds_address=address("mds"), chunkserver_address=address("chunkserver"), etcd_address=address("etcd")
+    )
+    return msgspec.json.encode(target).decode()
+
+
+@contextmanager
+def _intruder_in_pod(site: LifecycleInstallation, compromised: str) -> Iterator[subprocess.Popen[str]]:
+    """Run the intruder in an operator pod, which may reach every server and does not restart during a replacement."""
+    host = _find_survivor(site, f"{names.LABEL_NAME}=curve-operator", compromised)["metadata"]["name"]
     program = ("python3", "-c", Path(intruder.__file__).read_text())
-    host = survivor("mds")["metadata"]["name"]
     command = site.kube_cluster.command("kubectl", "-n", NAMESPACE, "exec", "-i", host, "--", *program)
     environment = {**os.environ, **site.kube_cluster.environment()}
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
-        _send(process.stdin, msgspec.json.encode(loot).decode())
+        _send(process.stdin, _describe_target(site, compromised))
         yield process
 
 
-def _try_everything(process: subprocess.Popen[str]) -> dict[str, bool]:
-    _send(process.stdin, "try")
+def _try_everything(process: subprocess.Popen[str], target: str) -> dict[str, bool]:
+    _send(process.stdin, target)
     assert process.stdout is not None
     results: dict[str, bool] = json.loads(process.stdout.readline())
     return results

@@ -34,7 +34,7 @@ from curve_storage.client.config import ClientConfig
 from curve_storage.proto import mds_pb2
 from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB
-from testkit.intruder import Intruder, Loot
+from testkit.intruder import Credentials, Intruder, Target
 from testkit.secret_watches import SecretWatches, watch_as_node
 from tests.support.control_plane import ControlPlane, program
 from tests.support.fake_kubelet import FakeKubelet
@@ -198,6 +198,21 @@ async def write_and_verify(volume: BlockVolume, stop: asyncio.Event) -> int:
     return written
 
 
+async def describe_target(site: Site) -> Target:
+    valid = Credentials(
+        admin=await site.secret("admin-tls"),
+        etcd=await site.secret("etcd-client-tls"),
+        keyring=(await site.secret("keyring"))["keyring.json"],
+    )
+    chunkserver_pod = f"{names.chunkserver_name('demo', 'c0', '/d')}-0"
+    return Target(
+        valid,
+        mds_address=site.status["endpoints"]["mds"][0],
+        chunkserver_address=f"{site.pods.address(chunkserver_pod)}:8200",
+        etcd_address=f"{site.pods.address('demo-etcd-a-0')}:2379",
+    )
+
+
 async def test_stolen_credentials_are_refused_after_the_replacement_and_io_continues(
     site: Site, stack: ExitStack, tmp_path: Path
 ) -> None:
@@ -211,18 +226,9 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
     stop = asyncio.Event()
     writer = asyncio.create_task(write_and_verify(volume, stop))
     slow_pod = f"{names.chunkserver_name('demo', 'c0', '/d')}-0"
-    loot = Loot(
-        admin=await site.secret("admin-tls"),
-        etcd=await site.secret("etcd-client-tls"),
-        keyring=(await site.secret("keyring"))["keyring.json"],
-        current_tls=str(files),
-        current_etcd_tls=str(tmp_path / "demo-mds-0-etcd-tls"),
-        mds_address=site.status["endpoints"]["mds"][0],
-        chunkserver_address=f"{site.pods.address(slow_pod)}:8200",
-        etcd_address=f"{site.pods.address('demo-etcd-a-0')}:2379",
-    )
-    intruder = Intruder(loot, tmp_path / "intruder")
-    before = await intruder.try_everything()
+    target = await describe_target(site)
+    intruder = Intruder(target, tmp_path / "intruder")
+    before = await intruder.try_everything(target)
     assert all(before.values()), before
     leaked = {name: await site.secret(name) for name in ("ca", "etcd-ca", "keyring")}
     watches = await watch_all_secrets(site, stack, tmp_path / "watches")
@@ -244,14 +250,14 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
 
     await site.until(lambda: site.condition["reason"] == "Replaced")
     await site.kubectl("wait", "curvecluster/demo", "--for=condition=CredentialsReplaced", "--timeout=30s")
-    after = await intruder.try_everything()
+    after = await intruder.try_everything(await describe_target(site))
     assert not any(after.values()), after
     assert not watches.find_leaked(await site.all_secrets())
     phases = [phase for phase, _ in groupby(site.phases) if phase]
     assert phases == ["Isolating", "Renaming", "Distributing", "Switching", "Revoking", "Replaced"]
     assert BAD_NODE not in [member["node"] for member in site.status["etcdMembers"]]
     stored = json.dumps([each["data"] for each in await site.all_secrets()])
-    for secret in (*leaked.values(), loot.admin, loot.etcd):
+    for secret in (*leaked.values(), target.valid.admin, target.valid.etcd):
         assert not any(base64.b64encode(value.encode()).decode() in stored for value in secret.values())
 
     # A certificate that is issued later does not reach the watches either.
