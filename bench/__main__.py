@@ -12,6 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 _PACKAGED = ("packages", "etcd", "compiled")
 _ALL = ("tools", "compiled")
+_COMPARED_JOBS = "write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
 
 
 @dataclass(frozen=True)
@@ -39,8 +40,18 @@ BENCHMARKS = {
         _PACKAGED,
         ("--jobs", "files", "--systems", "curve,cephfs,gluster,seaweedfs"),
     ),
-    "goals": Benchmark("bench.side_by_side", "Volumes and files, beside an earlier commit and their goals", _PACKAGED),
-    "compare": Benchmark("bench.block.compare", 'Volumes on two commits: ARGS="main~1 main"'),
+    "goals": Benchmark(
+        "bench.side_by_side",
+        "Volumes and files, beside an earlier commit and their goals",
+        _PACKAGED,
+        ("--scale", "0.5"),
+    ),
+    "compare": Benchmark(
+        "bench.side_by_side",
+        'Volumes, beside another commit: ARGS="--baseline main"',
+        _PACKAGED,
+        ("--baseline", "HEAD", "--systems", "baseline,curve", "--no-goals", "--rounds", "30", "--jobs", _COMPARED_JOBS),
+    ),
     "snapshots": Benchmark("bench.block.snapshots", "The cost of snapshots, clones and backups", _ALL),
     "space": Benchmark("bench.fs.space", "Compaction, garbage collection and small writes of files", _ALL),
     "stalls": Benchmark("bench.block.stalls", "I/O stalls when a daemon or a data process dies"),

@@ -26,8 +26,8 @@ from pathlib import Path
 
 from rich.table import Table
 
-from bench.block.compare import checkouts, resolve
 from bench.harness import output
+from bench.harness.commits import checkouts, resolve
 from bench.harness.history import ROOT
 from testkit.testcluster.cluster import KubeCluster
 from testkit.testcluster.paths import ClusterPaths

@@ -3,11 +3,11 @@
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated
 volume. `baseline` is an earlier commit in the same configuration. `curve-cleartext` has the TLS mode AuthenticateOnly,
-and runs only the jobs with large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file
+and runs only jobs with large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file
 data on an S3 server. These two and the other systems run only the file jobs.
 
-The report has the median rate of each job, the medians of the ratios within each round, and for Curve the CPU time
-that each kind of process has spent on the job. Curve's daemons run the packages on PYTHONPATH.
+The file jobs and the volume jobs run one after the other on separate clusters, which halves the disk space that a run
+needs. `bench.harness.comparison` has the goals and the report. Curve's daemons run the packages on PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -17,34 +17,29 @@ import os
 import random
 import shutil
 import signal
-import statistics
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from rich.table import Table
-
-from bench.block.compare import checkouts, resolve
-from bench.harness import goals, output, profilers, two_mount_jobs, volume_jobs
+from bench.harness import commits, comparison, output, profilers, two_mount_jobs, volume_jobs
+from bench.harness.comparison import Row
 from bench.harness.history import ROOT
-from bench.harness.steps import CPU_KINDS, Meter, Step
+from bench.harness.steps import Meter, Step
 from bench.peers import ceph, files, gluster, seaweed
 from bench.peers.installation import install
 from curve_storage.crypto import keyring
-from curve_storage.playground import state
 from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import GiB, MiB
 from testkit import sandbox
-from testkit.playground.cluster import LOG_SIZE, benchmark_cluster, mark_of, progress, require, workspace
+from testkit.playground.cluster import benchmark_cluster, mark_of, progress, require, workspace
 from testkit.playground.fs_cluster import is_listening, volume_store, wait_until
-from testkit.testcluster.images import wheel
 from testkit.testcluster.paths import ClusterPaths
 
 _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
@@ -54,10 +49,12 @@ _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
 }
 SYSTEMS = ("baseline", "curve", "curve-cleartext", "curve-encrypted", "curve-s3", *_PEERS)
 JOBS = (*two_mount_jobs.JOBS, *volume_jobs.JOBS)
+_LARGE_FILE_JOBS = ("large_file", "four_large_files")
 _GROUPS = {
     "files": tuple(two_mount_jobs.DEFAULT_JOBS),
     "block": volume_jobs.JOBS,
-    "large": ("large_file", "four_large_files", "block_unwritten", "write_1m_qd4", "read_1m_qd4"),
+    "large": (*_LARGE_FILE_JOBS, "writes_after_snapshot", "write_1m_qd4", "read_1m_qd4"),
+    "areas": ("read_4k_qd32", "small_area_reads", *volume_jobs.SUSTAINED_JOBS),
 }
 _S3_ADDRESS = "127.0.0.1:7070"
 _S3_KEY = "benchmark"
@@ -70,20 +67,20 @@ _KEEP_SECONDS = 10
 _PROFILE_HERTZ = 999
 _PROFILE_STARTUP_SECONDS = 0.2
 """perf starts to sample a little after it has attached, and would otherwise miss much of a short job."""
+_say = progress()
 
 
 @dataclass
 class System:
-    """A running system, with the jobs that it runs. It has mounts or volumes only if these jobs need them."""
+    """A running system, with the jobs that it runs. It has either mounts or volumes."""
 
     jobs: list[str]
     meter: Meter
-    mounts: tuple[Path, ...]
+    mounts: tuple[Path, ...] = ()
     volumes: volume_jobs.Volumes | None = None
 
     def steps(self, job: str, scale: float) -> Iterator[Step]:
-        if job in volume_jobs.JOBS:
-            assert self.volumes is not None
+        if self.volumes is not None:
             yield from self.volumes.steps(job)
             return
         first, second = self.mounts
@@ -94,32 +91,8 @@ class System:
         shutil.rmtree(first / name)
 
 
-@dataclass
-class Row:
-    """A step and its measurements, by system and round."""
-
-    step: Step
-    rounds: dict[str, list[dict[str, float]]] = field(default_factory=dict)
-
-    def medians(self, system: str) -> dict[str, float]:
-        rounds = self.rounds.get(system)
-        return {key: statistics.median(each[key] for each in rounds) for key in rounds[0]} if rounds else {}
-
-    def ratios(self, other: str) -> list[float]:
-        """Return Curve's rate divided by that of another system in each round."""
-        pairs = zip(self.rounds.get("curve", ()), self.rounds.get(other, ()), strict=False)
-        return [ours["rate"] / theirs["rate"] for ours, theirs in pairs]
-
-
-def _packages_of(baseline: str) -> Path:
-    """Return `baseline` if it is a directory with packages, and otherwise the compiled packages of that commit."""
-    if Path(baseline, "curve_storage").is_dir():
-        return Path(baseline).absolute()
-    target = ROOT / "build" / f"compiled-{resolve(baseline)[:12]}"
-    if not target.exists():
-        with checkouts(ROOT / "build", [baseline], progress()) as (checkout,):
-            wheel.unpack(ClusterPaths.default(), target, checkout)
-    return target
+_Start = Callable[[str, list[str], argparse.Namespace, ExitStack], System]
+"""Starts the named system for some jobs, and registers its cleanup."""
 
 
 def _start_s3(directory: Path) -> None:
@@ -130,22 +103,62 @@ def _start_s3(directory: Path) -> None:
     daemons.until("the S3 server", partial(is_listening, _S3_ADDRESS), 60)
 
 
-def _jobs_of(name: str, selected: list[str]) -> list[str]:
-    if name == "curve-cleartext":
-        return [job for job in selected if job in _GROUPS["large"]]
-    return [job for job in selected if name in ("baseline", "curve") or job in two_mount_jobs.JOBS]
+def jobs_of(name: str, options: argparse.Namespace) -> list[str]:
+    """Return those of the selected jobs that a system runs."""
+    runs: Sequence[str]
+    if name == "curve":
+        runs = JOBS
+    elif name == "baseline":
+        # Two systems cannot take turns at a sustained job.
+        runs = [job for job in JOBS if job not in volume_jobs.SUSTAINED_JOBS or "curve" not in options.systems]
+    elif name == "curve-cleartext":
+        # Only its file jobs have goals, and the volumes of a third cluster would need much more space.
+        runs = _LARGE_FILE_JOBS if "baseline" in options.systems else _GROUPS["large"]
+    else:
+        runs = list(two_mount_jobs.JOBS)
+    return [job for job in options.jobs if job in runs]
 
 
-def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> System:
-    jobs = _jobs_of(name, options.jobs)
-    directory = options.sandbox
-    environment = {"AWS_ACCESS_KEY_ID": _S3_KEY, "AWS_SECRET_ACCESS_KEY": _S3_KEY, **volume_jobs.MDS_SETTINGS}
+def _environment(name: str, options: argparse.Namespace) -> dict[str, str]:
+    """Return the variables for the daemons and the CLI of one of Curve's systems."""
+    environment = {"AWS_ACCESS_KEY_ID": _S3_KEY, "AWS_SECRET_ACCESS_KEY": _S3_KEY}
     if name == "baseline":
-        environment["PYTHONPATH"] = str(_packages_of(options.baseline))
-    has_files = any(job in two_mount_jobs.JOBS for job in jobs)
-    store_size = max(1, round(3 * options.scale)) * GiB if has_files and name != "curve-s3" else 0
-    log_size = LOG_SIZE if options.scale >= 1 else state.LOG_SIZE
-    volumes = volume_jobs.Volumes(jobs, options.rounds, options.scale, directory / f"{name}.json")
+        environment["PYTHONPATH"] = str(commits.packages_of(options.baseline))
+    return environment
+
+
+def _tls_mode(name: str) -> TlsMode:
+    return TlsMode.AUTHENTICATE_ONLY if name == "curve-cleartext" else TlsMode.ENCRYPT
+
+
+def _start_for_volumes(name: str, jobs: list[str], options: argparse.Namespace, stack: ExitStack) -> System:
+    plan = volume_jobs.Plan(jobs, rounds=options.rounds, runtime=options.runtime, scale=options.volume_scale)
+    cluster = stack.enter_context(
+        benchmark_cluster(
+            options.sandbox,
+            lambda _text: None,
+            disk_size=plan.disk_size,
+            sparse=True,
+            log_size=plan.log_size,
+            tls=_tls_mode(name),
+            environment=_environment(name, options) | volume_jobs.MDS_SETTINGS,
+            suffix=f"-{name}",
+        )
+    )
+    directory = options.sandbox / f"{name}-volumes"
+    directory.mkdir()
+    volumes = volume_jobs.Volumes(plan, cluster, directory)
+    volumes.prepare(stack)
+    return System(jobs, Meter(cluster.playground.directory, cluster.playground), volumes=volumes)
+
+
+def _start_for_files(name: str, jobs: list[str], options: argparse.Namespace, stack: ExitStack) -> System:
+    directory = options.sandbox
+    if name in _PEERS:
+        peer = _PEERS[name](directory / name)
+        return System(jobs, Meter(directory / name), (peer.mounted(), peer.add_mount("second")))
+    environment = _environment(name, options)
+    store_size = 0 if name == "curve-s3" else max(1, round(3 * options.scale)) * GiB
     keys = directory / "keys.json" if name == "curve-encrypted" else None
     if keys:
         keys.write_text(keyring.with_new_key(None, os.urandom(keyring.KEY_BYTES)).encode())
@@ -153,38 +166,25 @@ def _start_curve(name: str, options: argparse.Namespace, stack: ExitStack) -> Sy
         benchmark_cluster(
             directory,
             lambda _text: None,
-            disk_size=store_size + volumes.size + _POOL_RESERVE,
-            metaservers=3 if has_files else 0,
-            log_size=log_size,
-            tls=TlsMode.AUTHENTICATE_ONLY if name == "curve-cleartext" else TlsMode.ENCRYPT,
+            disk_size=store_size + _POOL_RESERVE,
+            metaservers=3,
+            tls=_tls_mode(name),
             encryption_keys=keys,
             environment=environment,
             suffix=f"-{name}",
         )
     )
-    mounts = (directory / f"{name}-1", directory / f"{name}-2") if has_files else ()
-    if has_files:
-        if store_size:
-            layout = cluster.playground.layout()
-            store = [stack.enter_context(volume_store(layout, "store", store_size, variables=environment))]
-        else:
-            store = [f"s3://bucket/{name}", "--endpoint", f"http://{_S3_ADDRESS}"]
-        cluster.curve(
-            "fs", "create", name, "--keep", str(_KEEP_SECONDS), "--store", *store, *["--encrypted"] * bool(keys)
-        )
+    if store_size:
+        layout = cluster.playground.layout()
+        store = [stack.enter_context(volume_store(layout, "store", store_size, variables=environment))]
+    else:
+        store = [f"s3://bucket/{name}", "--endpoint", f"http://{_S3_ADDRESS}"]
+    cluster.curve("fs", "create", name, "--keep", str(_KEEP_SECONDS), "--store", *store, *["--encrypted"] * bool(keys))
+    mounts = directory / f"{name}-1", directory / f"{name}-2"
     for mount in mounts:
         cluster.curve("fs", "mount", name, str(mount))
         stack.callback(cluster.curve, "fs", "umount", "--force", str(mount))
-    volumes.attach(cluster, log_size)
-    return System(jobs, Meter(cluster.playground.directory, cluster.playground), mounts, volumes)
-
-
-def _start(name: str, options: argparse.Namespace, stack: ExitStack) -> System:
-    if name not in _PEERS:
-        return _start_curve(name, options, stack)
-    peer = _PEERS[name](options.sandbox / name)
-    mounts = peer.mounted(), peer.add_mount("second")
-    return System(_jobs_of(name, options.jobs), Meter(options.sandbox / name), mounts)
+    return System(jobs, Meter(cluster.playground.directory, cluster.playground), mounts)
 
 
 @contextmanager
@@ -209,13 +209,13 @@ def _profiling(title: str, kinds: dict[int, str]) -> Iterator[None]:
             print("   ", ", ".join(f"{name} {share:.0%}" for name, share in profilers.shares(counts, 5)))
 
 
-def run_jobs(systems: Mapping[str, System], options: argparse.Namespace) -> list[Row]:
+def _run_rounds(systems: Mapping[str, System], jobs: Sequence[str], options: argparse.Namespace) -> dict[str, Row]:
+    """Run all rounds of some jobs, and return their rows by title."""
     rows: dict[str, Row] = {}
-    say = progress()
     rng = random.Random(0)
     for number in range(options.rounds):
-        say(f"round {number + 1} of {options.rounds}")
-        for job in options.jobs:
+        _say(f"round {number + 1} of {options.rounds}: {', '.join(jobs)}")
+        for job in jobs:
             names = [name for name, system in systems.items() if job in system.jobs]
             # The order varies, because a system's background work, such as garbage collection, slows down the next one.
             for name in rng.sample(names, len(names)):
@@ -225,60 +225,40 @@ def run_jobs(systems: Mapping[str, System], options: argparse.Namespace) -> list
                     with _profiling(f"{name}: {step.title}", daemons) if daemons else nullcontext():
                         found = meter.measure(step)
                     rows.setdefault(step.title, Row(step)).rounds.setdefault(name, []).append(found)
-    return list(rows.values())
+    return rows
 
 
-def rates_table(rows: list[Row], systems: list[str]) -> Table:
-    table = output.columns(["RATE", *systems], left=("RATE",))
-    for row in rows:
-        rates = (row.medians(system).get("rate") for system in systems)
-        table.add_row(row.step.title, *("" if rate is None else f"{rate:,.0f}" for rate in rates))
-    return table
-
-
-def costs_table(rows: list[Row]) -> Table:
-    """Return the CPU time per unit and the disk writes per byte of each system that has them."""
-    writes = ("replica writes", "disk writes")
-    titles = ["CPU MILLISECONDS PER UNIT, WRITES PER BYTE", "SYSTEM", "total", *CPU_KINDS, *writes]
-    table = output.columns(titles, left=titles[:2])
-    for row in rows:
-        for system in sorted(row.rounds):
-            found = row.medians(system)
-            if CPU_KINDS[0] in found:
-                found["total"] = sum(found[kind] for kind in CPU_KINDS)
-            cells = [f"{found[key]:.3f}" if key in found else "" for key in titles[2:]]
-            if any(cells):
-                table.add_row(row.step.title, system, *cells)
-    return table
-
-
-def goals_table(rows: list[Row]) -> Table:
-    """Return each goal that the run has measured, with its median, its range over the rounds and its verdict."""
-    table = output.columns(("GOALS", "JOB", "MEDIAN", "RANGE", "GOAL", ""), left=("GOALS", "JOB", ""))
-
-    def add(what: str, row: Row, values: list[float], goal: float, *, at_most: bool = False) -> None:
-        if values:
-            median = statistics.median(values)
-            is_met = median <= goal if at_most else median >= goal
-            figures = f"{median:.2f}", f"{min(values):.2f}-{max(values):.2f}", f"{'≤' if at_most else '≥'} {goal:g}"
-            table.add_row(what, row.step.title, *figures, "met" if is_met else "MISSED")
-
-    for row in sorted(rows, key=lambda row: row.step.goal == goals.NO_LOSS):
-        add("Rate relative to baseline", row, row.ratios("baseline"), row.step.goal)
-    for row in (row for row in rows if row.step.writes_new_data):
-        writes = [each["replica writes"] for each in row.rounds.get("curve", ())]
-        add("Replica writes per byte", row, writes, goals.MAX_DISK_WRITES, at_most=True)
-    for other, goal in ("curve-cleartext", goals.MIN_SHARE_WITH_TLS), ("cephfs", 1), ("gluster", 1):
-        for row in (row for row in rows if row.step.is_large):
-            add(f"Rate relative to {other}", row, row.ratios(other), goal)
-    for row in rows:
-        goal = goals.MIN_LARGE_SHARE_ENCRYPTED if row.step.is_large else goals.MIN_SMALL_SHARE_ENCRYPTED
-        add("Encrypted relative to plain", row, [1 / each for each in row.ratios("curve-encrypted")], goal)
-    return table
+def _run_part(
+    start: _Start, phases: Sequence[Sequence[str]], options: argparse.Namespace, rows: dict[str, Row]
+) -> None:
+    """Start the systems that run any job of `phases`, add each phase's results to `rows`, and stop the systems."""
+    known = [job for phase in phases for job in phase]
+    selected = {name: [job for job in jobs_of(name, options) if job in known] for name in options.systems}
+    selected = {name: jobs for name, jobs in selected.items() if jobs}
+    if not selected:
+        return
+    # The pool must outlive the systems, because PostgreSQL is killed when the thread that started it exits.
+    with ThreadPoolExecutor(len(selected)) as pool, ExitStack() as stack:
+        _say(f"starting {', '.join(selected)}")
+        starting = {
+            name: pool.submit(start, name, jobs, options, stack.enter_context(ExitStack()))
+            for name, jobs in selected.items()
+        }
+        # If one fails to start, the cleanup must not begin while others are still starting.
+        wait(starting.values())
+        systems = {name: started.result() for name, started in starting.items()}
+        for system in systems.values():
+            system.meter.calibrate()
+        for phase in phases:
+            if jobs := [job for job in phase if job in options.jobs]:
+                rows |= _run_rounds(systems, jobs, options)
+        _say("stopping")
 
 
 def _describe_method(options: argparse.Namespace) -> str:
     sizes = "" if options.scale == 1 else f" at scale {options.scale:g}"
+    if options.volume_scale != 1:
+        sizes += f" with volumes at scale {options.volume_scale:g}"
     return (
         f"Medians of {options.rounds} rounds{sizes} on {os.cpu_count()} cores and one disk. "
         "Curve uses TLS and its default store. The others use no TLS."
@@ -288,32 +268,32 @@ def _describe_method(options: argparse.Namespace) -> str:
 def _run_in_sandbox(options: argparse.Namespace) -> None:
     sandbox.inside()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    names = [name for name in options.systems if _jobs_of(name, options.jobs)]
-    if "curve-s3" in names:
+    if "curve-s3" in options.systems:
         _start_s3(options.sandbox / "s3")
-    say = progress()
-    with ExitStack() as stack:
-        say(f"starting {', '.join(names)}")
-        with ThreadPoolExecutor(len(names)) as pool:
-            starting = {name: pool.submit(_start, name, options, stack.enter_context(ExitStack())) for name in names}
-        systems = {name: started.result() for name, started in starting.items()}
-        for system in systems.values():
-            system.meter.calibrate()
-        say("all systems are ready")
-        rows = run_jobs(systems, options)
-        results = {
-            row.step.title: {
-                name: {key: round(value, 3) for key, value in row.medians(name).items()} for name in sorted(row.rounds)
-            }
-            for row in rows
-        }
-        output.write(options.output, {"method": _describe_method(options), "results": results})
-        for table in rates_table(rows, names), costs_table(rows), goals_table(rows):
-            if table.row_count:
-                output.console(200).print(table, "")
-        if "baseline" in names and output.has_missed_goal(goals_table(rows)):
+    rows: dict[str, Row] = {}
+    try:
+        _run_part(_start_for_files, [list(two_mount_jobs.JOBS)], options, rows)
+        _run_part(_start_for_volumes, volume_jobs.PHASES, options, rows)
+    finally:
+        # A failure must not lose the results of the earlier phases.
+        if rows:
+            _report(rows, options)
+
+
+def _report(rows: comparison.Rows, options: argparse.Namespace) -> None:
+    results = {
+        title: {name: {key: round(value, 3) for key, value in row.medians(name).items()} for name in sorted(row.rounds)}
+        for title, row in rows.items()
+    }
+    output.write(options.output, {"method": _describe_method(options), "results": results})
+    tables = [comparison.rates_table(rows, options.systems), comparison.costs_table(rows)]
+    if options.goals:
+        tables.append(comparison.goals_table(rows))
+        if "baseline" in options.systems and output.has_missed_goal(tables[-1]):
             (options.sandbox / _MISSED).touch()
-        say("stopping")
+    for table in tables:
+        if table.row_count:
+            output.console(240).print(table, "")
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
@@ -329,18 +309,23 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument(
         "--baseline",
-        default=goals.BASELINE_COMMIT,
-        help="the commit of the system `baseline`, which is then compiled, or a directory with its packages",
+        default=comparison.BASELINE_COMMIT,
+        help="the commit of the system `baseline`, which is then compiled, or a directory with its packages or sources",
     )
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--scale", type=float, default=1.0, help="factor for sizes and numbers of files")
+    parser.add_argument(
+        "--volume-scale", type=float, default=1.0, help="factor for sizes of volumes and durations of sustained jobs"
+    )
+    parser.add_argument("--runtime", type=float, default=1.0, help="seconds per round of the other jobs on volumes")
+    parser.add_argument("--no-goals", dest="goals", action="store_false", help="do not check the goals")
     parser.add_argument("--profile", action="store_true", help="print a profile of each job; this needs perf")
     parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "side-by-side.json")
     parser.add_argument("--sandbox", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
     options.jobs = list(dict.fromkeys(job for name in options.jobs for job in _GROUPS.get(name, (name,))))
-    if options.rounds < 1 or not any(_jobs_of(name, options.jobs) for name in options.systems):
+    if options.rounds < 1 or not any(jobs_of(name, options) for name in options.systems):
         parser.error("select at least one round, and one job that one of the systems runs")
     return options
 
@@ -351,12 +336,16 @@ def main() -> None:
         _run_in_sandbox(options)
         return
     require("fio", "git", "tar", "unshare", *(["perf"] if options.profile else []))
+    if "pgbench" in options.jobs:
+        require("mkfs.xfs", "pgbench")
     install({package for system in options.systems for package in files.PACKAGES.get(system, ())})
     if "seaweedfs" in options.systems:
         seaweed.install()
     if "baseline" in options.systems:
-        _packages_of(options.baseline)
+        commits.verify(commits.packages_of(options.baseline))
     with workspace(options.dir, progress()) as directory:
+        # PostgreSQL refuses to run as root.
+        directory.chmod(0o711)
         arguments = ["-m", "bench.side_by_side", *sys.argv[1:], "--sandbox", str(directory)]
         sandbox.run_inside(arguments, mark=mark_of(directory), timeout=_TIMEOUT)
         if (directory / _MISSED).exists():

@@ -6,51 +6,41 @@ The benchmark starts a playground with TLS and three replicas on the disk of --d
 - fuse: a volume that is attached as a loop device over FUSE.
 - nbd: a volume that is served over NBD.
 
+Curve's volumes are large and have had a snapshot (see `bench.harness.used_volume`). The other targets show what the
+machine can do at best, so all their jobs run on the small area, and only for a few seconds.
+
 It prints a table and writes `build/bench.json` as {job: {target: value}}, in IOPS, or in MiB/s for the 1 MiB jobs.
-`cpu_us` and `cpu_us_nbd` give each process's CPU time per request on the fuse and nbd targets. Only ratios within one
-run are comparable across machines, so the goal of every job is a share of the `bare` target.
+`costs` has the CPU time per request and the checkpoints of the fuse and nbd targets. Only ratios within one run are
+comparable across machines, so the goal of every job is a share of the `bare` target.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from rich.table import Table
 
 from bench.block import baseline
-from bench.harness import history, output
+from bench.harness import history, output, used_volume
 from bench.harness.block_jobs import JOBS, KEYS, Job, Result, fill, run
 from bench.harness.goals import FUSE_OF_NBD, OF_BASELINE, verdict
 from bench.harness.history import HISTORY, ratios
-from curve_storage.playground.processes import usage
-from curve_storage.units import GiB, MiB, format_size, parse_size
-from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
+from bench.harness.steps import Meter, Step
+from curve_storage.units import GiB
+from testkit.playground.cluster import benchmark_cluster, progress, require, workspace
 
 TARGETS = ("raw", "bare", "unsynced", "fuse", "nbd")
-
-
-class Meter:
-    """Reads the CPU time and memory of the cluster's processes, including the volumes' data processes."""
-
-    def __init__(self, cluster: BenchmarkCluster) -> None:
-        self._names = cluster.processes()
-
-    def read(self) -> dict[str, float]:
-        seconds: dict[str, float] = {}
-        for known, name in self._names.items():
-            used = usage(known.pid)
-            if used is not None:
-                seconds[name] = seconds.get(name, 0.0) + used.cpu_seconds
-        return seconds
-
-    def memory(self) -> dict[str, int]:
-        return {name: used.memory for known, name in self._names.items() if (used := usage(known.pid)) is not None}
+COST_TITLES = ("CPU µs/OP", "BUSIEST THREAD", "CHECKPOINTS")
+_MAX_REFERENCE_SECONDS = 5.0
+"""The longest runtime on the targets other than Curve, which have no checkpoints to wait for."""
 
 
 class Bench:
@@ -60,7 +50,6 @@ class Bench:
         self.options = options
         self.log = report
         self.results: dict[str, dict[str, Any]] = {}
-        self.memory: dict[str, int] = {}
         self.jobs = [job for job in JOBS if not options.jobs or job.key in options.jobs]
 
     def all(self, directory: Path) -> None:
@@ -69,15 +58,16 @@ class Bench:
         for target in ("bare", "unsynced"):
             if target in self.options.targets:
                 self._bare(directory, target)
-        if {"fuse", "nbd"} & set(self.options.targets):
-            self._cluster(directory)
+        for target in ("fuse", "nbd"):
+            if target in self.options.targets:
+                self._volume(directory, target)
 
     def _raw(self, directory: Path) -> None:
         file = directory / "raw.dat"
         self.log("raw disk: filling")
         fill("raw", str(file), size=self.options.size, report=directory / "fill.json")
         for job in self.jobs:
-            self._one(job, "raw", str(file), directory, None)
+            self._record(job, "raw", self._run(job, "raw", str(file), directory))
             if job.writes and "--fsync=1" not in job.arguments:
                 result = self._run(job, "raw", str(file), directory, ("--sync=1",))
                 self.results[job.key]["raw_sync"] = round(result.value, 1)
@@ -90,28 +80,29 @@ class Bench:
             fill("nbd", place, size=self.options.size, report=directory / "fill.json")
             for job in self.jobs:
                 if target == "bare" or job.writes:
-                    self._one(job, target, place, directory, None)
+                    self._record(job, target, self._run(job, target, place, directory))
 
-    def _cluster(self, directory: Path) -> None:
-        need = self.options.size // GiB + 2
-        with benchmark_cluster(directory, self.log, disk_size=2 * need * GiB) as cluster:
-            for target in ("fuse", "nbd"):
-                if target in self.options.targets:
-                    self._target(cluster, target, need, directory)
+    def _volume(self, directory: Path, target: str) -> None:
+        areas = used_volume.Areas(large=self.options.volume_size, small=self.options.size)
+        with benchmark_cluster(
+            directory, self.log, disk_size=used_volume.pool_size(areas.large), sparse=True
+        ) as cluster:
+            place = cluster.attach(target, math.ceil(areas.large / GiB), "/bench")
+            self.log(f"{target}: filling {place}")
+            volume = used_volume.UsedVolume(target, place, areas, directory / "fio.json")
+            volume.prepare(partial(used_volume.take_snapshot, cluster, "/bench"))
+            meter = Meter(cluster.playground.directory, cluster.playground)
+            meter.calibrate()
+            for job in self.jobs:
+                costs = meter.measure(Step(job.title, 0, partial(self._run_on_volume, job, volume)))
+                self.results[job.key].setdefault("costs", {})[target] = {key: round(costs[key], 4) for key in costs}
 
-    def _target(self, cluster: BenchmarkCluster, target: str, need: int, directory: Path) -> None:
-        place = cluster.attach(target, need)
-        self.log(f"{target}: filling {place}")
-        fill(target, place, size=self.options.size, report=directory / "fill.json", passes=passes(self.options.size))
-        meter = Meter(cluster)
-        for job in self.jobs:
-            self._one(job, target, place, directory, meter)
-        self.memory.update({name: size for name, size in meter.memory().items() if name.startswith("chunkserver")})
-        cluster.remove(target)
+    def _run_on_volume(self, job: Job, volume: used_volume.UsedVolume) -> Result:
+        result = volume.run(job, self.options.runtime)
+        self._record(job, volume.target, result)
+        return result
 
-    def _one(self, job: Job, target: str, place: str, directory: Path, meter: Meter | None) -> None:
-        before = meter.read() if meter is not None else {}
-        result = self._run(job, target, place, directory)
+    def _record(self, job: Job, target: str, result: Result) -> None:
         entry = self.results.setdefault(job.key, {})
         entry[target] = round(result.value, 1)
         entry.setdefault("latency_us", {})[target] = {
@@ -119,13 +110,6 @@ class Bench:
             "p99": round(result.p99_us, 1),
             "max": round(result.max_us, 1),
         }
-        if meter is not None:
-            spent = {name: seconds - before.get(name, 0.0) for name, seconds in meter.read().items()}
-            entry["cpu_us" if target == "fuse" else "cpu_us_nbd"] = {
-                name: round(seconds * 1e6 / result.operations, 2)
-                for name, seconds in sorted(spent.items())
-                if seconds > 0
-            }
         self.log(f"{target} {job.key}: {result.value:,.0f} {job.unit}")
 
     def _run(self, job: Job, target: str, place: str, directory: Path, extra: tuple[str, ...] = ()) -> Result:
@@ -136,17 +120,25 @@ class Bench:
             target,
             place,
             size=self.options.size,
-            runtime=self.options.runtime,
+            runtime=min(self.options.runtime, _MAX_REFERENCE_SECONDS),
             report=directory / "fio.json",
             extra=extra,
         )
 
 
+def cost_cells(entry: Mapping[str, Any]) -> list[str]:
+    """Return the cells below COST_TITLES for one job's results on the loop device."""
+    costs = entry.get("costs", {}).get("fuse")
+    if costs is None:
+        return ["-"] * len(COST_TITLES)
+    return [f"{1000 * costs['total']:,.0f}", f"{1000 * costs['busiest thread']:,.0f}", f"{costs['checkpoints']:.0f}"]
+
+
 def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
-    """Format the results with their ratios, goals and CPU microseconds per request."""
+    """Format the results with their ratios, goals and the costs of the loop device."""
     titles = [
         "JOB", "RAW", "RAW SYNC", "BARE", "UNSYNCED", "NBD", "/RAW", "/BARE", "GOAL", "",
-        "FUSE", "/RAW", "/BARE", "", "/NBD", "", "CPU µs/OP: VOLUME", "3 CHUNKSERVERS",
+        "FUSE", "/RAW", "/BARE", "", "/NBD", "", *COST_TITLES,
     ]  # fmt: skip
     out = output.columns(titles, left=("JOB", ""))
     for job in jobs:
@@ -159,23 +151,20 @@ def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
         def share(key: str, shares: dict[str, float] = shares) -> str:
             return f"{100 * shares[key]:.0f} %" if key in shares else ""
 
-        cpu = entry.get("cpu_us_nbd") or entry.get("cpu_us") or {}
-        servers = sum(value for name, value in cpu.items() if name.startswith("chunkserver"))
         out.add_row(
             f"{job.key} ({job.unit})", cell("raw"), cell("raw_sync"),
             cell("bare"), cell("unsynced"), cell("nbd"), share("nbd/raw"), share("nbd/bare"),
             f"{100 * OF_BASELINE.acceptable:.0f} %", verdict(OF_BASELINE, shares.get("nbd/bare")),
             cell("fuse"), share("fuse/raw"), share("fuse/bare"), verdict(OF_BASELINE, shares.get("fuse/bare")),
             share("fuse/nbd"), verdict(FUSE_OF_NBD, shares.get("fuse/nbd")),
-            f"{cpu['volume']:.0f}" if "volume" in cpu else "-", f"{servers:.0f}" if servers else "-",
+            *cost_cells(entry),
         )  # fmt: skip
     return out
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--runtime", type=float, default=5.0, help="seconds per job and target")
-    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
+    used_volume.add_arguments(parser)
     parser.add_argument(
         "--dir", type=Path, default=None, help="directory on the disk to measure (default: the temporary directory)"
     )
@@ -211,10 +200,6 @@ def main() -> None:
     output.write(options.output, bench.results)
     out = output.console(220)
     out.print(table(bench.results, bench.jobs))
-    if bench.memory:
-        out.print(
-            "\nmemory: " + ", ".join(f"{name} {format_size(size)}" for name, size in sorted(bench.memory.items()))
-        )
     if options.record is not None:
         history.append(options.record, history.entry(history.describe_machine(), history.commit(), bench.results))
         out.print(f"added to {options.record}")

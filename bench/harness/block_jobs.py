@@ -19,12 +19,21 @@ class Job:
     writes: bool = False
 
     @property
+    def depth(self) -> int:
+        """The number of requests in flight."""
+        return int(self.key.rpartition("qd")[2])
+
+    @property
+    def is_random(self) -> bool:
+        return any(argument.startswith("--rw=rand") for argument in self.arguments)
+
+    @property
     def title(self) -> str:
         """A description such as "4 KiB writes, depth 32"."""
-        kind, size, depth = self.key.split("_")
+        kind, size, _ = self.key.split("_")
         requests = {"mix": "reads and writes", "read": "reads", "write": "writes"}[kind]
         synced = "synced " if "--fsync=1" in self.arguments else ""
-        return f"{synced}{'4 KiB' if size == '4k' else '1 MiB'} {requests}, depth {depth.removeprefix('qd')}"
+        return f"{synced}{'4 KiB' if size == '4k' else '1 MiB'} {requests}, depth {self.depth}"
 
 
 JOBS: tuple[Job, ...] = (
@@ -41,6 +50,7 @@ JOBS: tuple[Job, ...] = (
 KEYS = tuple(job.key for job in JOBS)
 NEW_OFFSETS = ("--randrepeat=0",)
 """The fio options that make each run of a random job use other offsets."""
+SEQUENTIAL_WRITES = ("--rw=write", "--bs=1M", "--iodepth=4")
 
 
 @dataclass(frozen=True)
@@ -103,14 +113,18 @@ def run(
     return parse(json.loads(text[text.index("{") :]), job)
 
 
-def fill(target: str, place: str, *, size: int, report: Path, passes: int = 1) -> None:
-    """Write the whole test area `passes` times, so that every job finds data (see `cluster.passes`)."""
+def fill(
+    target: str, place: str, *, size: int, report: Path, passes: int = 1, pattern: tuple[str, ...] = SEQUENTIAL_WRITES
+) -> None:
+    """Write `size` bytes `passes` times, so that every job finds data (see `cluster.passes`).
+
+    `pattern` has the fio options that say which of these bytes are written, and with which requests.
+    """
     argv = [
-        "fio", "--name=fill", f"--size={size}", f"--loops={passes}", "--rw=write", "--bs=1M", "--iodepth=4",
-        "--refill_buffers", "--end_fsync=1", "--output-format=json", f"--output={report}",
-        *target_arguments(target, place),
+        "fio", "--name=fill", f"--size={size}", f"--loops={passes}", *pattern, "--refill_buffers", "--end_fsync=1",
+        "--output-format=json", f"--output={report}", *target_arguments(target, place),
     ]  # fmt: skip
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=1800)
     if done.returncode:
         raise RuntimeError(f"filling {target} failed: {done.stderr.strip()}")
 

@@ -1,4 +1,4 @@
-"""Measure one step of a workload: its rate, the CPU time of each kind of process, and the bytes written to disk."""
+"""Measure one step of a workload: its rate, the CPU time of the processes and their busiest thread, and disk writes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.harness import block_jobs, disk_stats, goals
+from bench.harness import block_jobs, disk_stats
 from curve_storage.playground import Playground
 from curve_storage.playground.processes import command_line
 from curve_storage.units import KiB, MiB
 from testkit.playground import proc_stats
+from testkit.playground.fs_cluster import read_metric
 
 PROCESS_KINDS = {
     "data process": ("filesystem_process", "volume_process"),
@@ -27,14 +28,16 @@ CPU_KINDS = ("application", *PROCESS_KINDS)
 _QUIET_SECONDS = 0.05
 _QUIET_CORES = 0.1
 _MAX_QUIET_POLLS = 20
+_IDLE_SAMPLE_SECONDS = 3.0
+_MAX_IDLE_SAMPLES = 30
 
 
 class Step(NamedTuple):
     """A measured piece of work.
 
     Attributes:
-        amount: The number of files, operations or MiB, as the title says. It is ignored if `run` returns a fio result.
-        goal: The lowest acceptable rate, as a multiple of the rate of `goals.BASELINE_COMMIT`.
+        amount: The number of files, operations or MiB, as the title says. It is ignored if `run` returns a fio result
+            or `Transactions`.
         from_disk: Whether the servers' files are removed from the page cache first.
         writes_new_data: Whether the step writes `amount` MiB to unused space.
     """
@@ -42,13 +45,24 @@ class Step(NamedTuple):
     title: str
     amount: int
     run: Callable[[], object]
-    goal: float = goals.NO_LOSS
     from_disk: bool = False
     writes_new_data: bool = False
 
     @property
     def is_large(self) -> bool:
         return "1 MiB" in self.title
+
+
+class Transactions(NamedTuple):
+    """The result of a database's own benchmark: its transactions per second, and how long it ran."""
+
+    rate: float
+    seconds: float
+
+
+def busiest(kind: str) -> str:
+    """Return the key under which `Meter.measure` reports the busiest thread of one of `PROCESS_KINDS`."""
+    return f"busiest thread of {kind}"
 
 
 def evict(directory: Path) -> None:
@@ -82,13 +96,20 @@ class Meter:
         return found
 
     def calibrate(self) -> None:
-        """Measure the CPU use of the idle daemons, which `measure` then subtracts."""
+        """Wait for the checkpoints of the set-up, and measure the daemons' idle CPU use, which `measure` subtracts."""
         daemons = self.daemons()
         self._wait_until_quiet(daemons)
-        self._idle_cores = _cores(daemons, 1.0)
+        for _ in range(_MAX_IDLE_SAMPLES if daemons else 0):
+            checkpoints = self._checkpoints()
+            self._idle_cores = _cores(daemons, _IDLE_SAMPLE_SECONDS)
+            if self._checkpoints() == checkpoints:
+                return
 
     def measure(self, step: Step) -> dict[str, float]:
         """Run a step, and return its `rate` and the milliseconds of CPU time per unit for each of `CPU_KINDS`.
+
+        `total` is their sum, and `busiest thread` is the largest time of any one thread of a daemon. With enough cores,
+        that thread limits the rate. `checkpoints` counts those that the chunkservers completed during the step.
 
         For new data, `replica writes` is the number of bytes that the chunkservers wrote for each byte. `disk writes`
         is the same for the whole disk, so it includes staging files, journals and whatever else runs on the machine.
@@ -101,6 +122,8 @@ class Meter:
             evict(self._directory)
         disk = disk_stats.read(self._directory)
         written = _replica_bytes(daemons)
+        checkpoints = self._checkpoints()
+        threads = {pid: proc_stats.thread_cpu_seconds(pid) for pid in daemons}
         cpu = _cpu_seconds(daemons)
         start = time.perf_counter()
         outcome = step.run()
@@ -109,6 +132,9 @@ class Meter:
         if isinstance(outcome, block_jobs.Result):
             amount = outcome.operations
             seconds = outcome.operations / outcome.value
+        elif isinstance(outcome, Transactions):
+            amount = outcome.rate * outcome.seconds
+            seconds = outcome.seconds
         # The slowest replica is still working.
         self._wait_until_quiet(daemons)
         spent = _cpu_seconds(daemons)
@@ -120,6 +146,12 @@ class Meter:
         if daemons and isinstance(outcome, block_jobs.Result):
             # fio's own figure leaves out its startup.
             found["application"] = outcome.load_us / 1000
+        if daemons:
+            found["total"] = sum(found[kind] for kind in CPU_KINDS)
+            by_kind = _busiest_threads(daemons, threads)
+            found |= {busiest(kind): 1000 * busy / amount for kind, busy in by_kind.items()}
+            found["busiest thread"] = 1000 * max(by_kind.values()) / amount
+            found["checkpoints"] = self._checkpoints() - checkpoints
         if step.writes_new_data:
             os.sync()
             if disk:
@@ -129,6 +161,14 @@ class Meter:
                 charged = (_replica_bytes(daemons) - written) / MiB / amount
                 found["replica writes"] = min(charged, found.get("disk writes", charged))
         return found
+
+    def _checkpoints(self) -> float:
+        """Return the number of checkpoints so far. Each replica of each copyset has its own."""
+        if self._playground is None:
+            return 0
+        layout = self._playground.layout()
+        names = (f"chunkserver{number + 1}" for number in range(layout.state.all_chunkservers))
+        return sum(read_metric(layout, name, "curve_raft_checkpoint_seconds_count") for name in names)
 
     def _wait_until_quiet(self, daemons: dict[int, str]) -> None:
         for _ in range(_MAX_QUIET_POLLS if daemons else 0):
@@ -143,6 +183,15 @@ def _cpu_seconds(daemons: dict[int, str]) -> dict[str, float]:
     for pid, kind in daemons.items():
         seconds[kind] += proc_stats.cpu_seconds(pid)
     return seconds
+
+
+def _busiest_threads(daemons: dict[int, str], before: dict[int, dict[int, float]]) -> dict[str, float]:
+    """Return the most CPU seconds that one thread of each kind of daemon has used since `before`, which is by PID."""
+    most = dict.fromkeys(PROCESS_KINDS, 0.0)
+    for pid, kind in daemons.items():
+        for thread, seconds in proc_stats.thread_cpu_seconds(pid).items():
+            most[kind] = max(most[kind], seconds - before[pid].get(thread, 0.0))
+    return most
 
 
 def _cores(daemons: dict[int, str], seconds: float) -> dict[str, float]:

@@ -23,11 +23,12 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from bench.harness import goals
 from bench.harness.steps import Step
 from curve_storage.units import KiB, MiB
 
 T = TypeVar("T")
+ONE_WRITER = "1 MiB writes and fsync (MiB/s)"
+FOUR_WRITERS = "1 MiB writes, four writers (MiB/s)"
 _BLOCK = random.Random(1).randbytes(MiB)
 _MAX_TREE_FILES = 1200
 _WORKERS = 4
@@ -155,30 +156,27 @@ def small_directories(first: Path, second: Path, scale: float = 1) -> Iterator[S
 def large_file(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     size = scaled(256, scale)
     yield Step(
-        "1 MiB writes and fsync (MiB/s)",
+        ONE_WRITER,
         size,
         lambda: _write_large(first / "large", size),
-        goals.LARGE_FILE_WRITES,
         writes_new_data=True,
     )
-    yield Step("1 MiB reads, cold (MiB/s)", size, lambda: _read_large(second / "large", size), goals.LARGE_FILE_READS)
+    yield Step("1 MiB reads, cold (MiB/s)", size, lambda: _read_large(second / "large", size))
 
 
 def four_large_files(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     size = scaled(256, scale)
     names = [str(number) for number in range(_WORKERS)]
     yield Step(
-        "1 MiB writes, four writers (MiB/s)",
+        FOUR_WRITERS,
         size,
         lambda: _in_parallel(lambda name: _write_large(first / name, size // _WORKERS), names),
-        goals.LARGE_FILE_WRITES,
         writes_new_data=True,
     )
     yield Step(
         "1 MiB reads, cold, four readers (MiB/s)",
         size,
         lambda: _in_parallel(lambda name: _read_large(second / name, size // _WORKERS), names),
-        goals.LARGE_FILE_READS,
     )
 
 
@@ -187,7 +185,7 @@ def random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     count = scaled(300, scale)
     path = second / "random"
     _write_large(first / path.name, size)
-    yield Step("4 KiB random reads, cold (1/s)", count, lambda: _read_randomly(path, size, count), goals.RANDOM_READS)
+    yield Step("4 KiB random reads, cold (1/s)", count, lambda: _read_randomly(path, size, count))
 
 
 def many_random_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
@@ -209,14 +207,12 @@ def disk_reads(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
         "1 MiB reads from disk (MiB/s)",
         size,
         lambda: _read_large(second / "large", size),
-        goals.LARGE_FILE_READS,
         from_disk=True,
     )
     yield Step(
         "4 KiB random reads from disk (1/s)",
         count,
         lambda: _read_randomly(second / "random", size, count),
-        goals.RANDOM_READS,
         from_disk=True,
     )
 
@@ -282,7 +278,7 @@ def git(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     time.sleep(1)
     _git(first / "clone", "status")
     sync_directory(first / "clone" / ".git")
-    yield Step("git status, warm (files/s)", runs * len(sources), lambda: status(first, runs), goals.SMALL_REQUESTS)
+    yield Step("git status, warm (files/s)", runs * len(sources), lambda: status(first, runs))
     yield Step("git status, other mount, cold (files/s)", len(sources), lambda: status(second, 1))
     yield Step("git status, other mount, warm (files/s)", runs * len(sources), lambda: status(second, runs))
 
@@ -297,7 +293,7 @@ def sqlite(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
             for _ in range(count):
                 database.execute("INSERT INTO events VALUES (?)", (_BLOCK[:200],))
 
-        yield Step("SQLite commits (1/s)", count, commit, goals.SMALL_REQUESTS)
+        yield Step("SQLite commits (1/s)", count, commit)
     with closing(sqlite3.connect(second / "database")) as database:
         _verify(database.execute("SELECT count(*) FROM events").fetchone() == (count,), second)
 
@@ -314,7 +310,7 @@ def sqlite_wal(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
             for _ in range(count):
                 database.execute("INSERT INTO events VALUES (?)", (_BLOCK[:200],))
 
-        yield Step("SQLite commits in WAL mode (1/s)", count, commit, goals.SMALL_REQUESTS)
+        yield Step("SQLite commits in WAL mode (1/s)", count, commit)
 
 
 def data_loader(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:

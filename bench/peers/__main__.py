@@ -1,8 +1,9 @@
 """Compare Curve with Ceph and GlusterFS, using the same fio jobs on the same disk. Requires root.
 
 Missing Debian packages are installed without starting their daemons. Each system then runs with three replicas in a
-sandbox (`testkit.sandbox`). The results are printed and written to `build/peers.json`. A killed run leaves no
-processes, and the next run deletes its data.
+sandbox (`testkit.sandbox`), on a large volume that has had a snapshot (`bench.harness.used_volume`). Curve uses TLS and
+a loop device. The results are printed and written to `build/peers.json`. A killed run leaves no processes, and the next
+run deletes its data.
 """
 
 from __future__ import annotations
@@ -10,26 +11,26 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import signal
 import sys
 from pathlib import Path
 from typing import Any
 
 from bench.block import __main__ as block
-from bench.harness import output
+from bench.harness import output, used_volume
 from bench.harness.block_jobs import JOBS, KEYS
 from bench.harness.history import ROOT
 from bench.peers import ceph, gluster
 from bench.peers.installation import install
 from bench.peers.report import SYSTEMS, durability, table
-from curve_storage.units import MiB, parse_size
 from testkit import sandbox
 from testkit.playground.cluster import LogFunction, mark_of, progress, require, workspace
 
 PACKAGES = {"ceph": ceph.PACKAGES, "gluster": gluster.PACKAGES, "gluster-strict": gluster.PACKAGES}
 PROGRAMS = {"ceph": ceph.PROGRAMS, "gluster": gluster.PROGRAMS, "gluster-strict": gluster.PROGRAMS}
 # Seconds allowed for a peer's setup and teardown, in addition to its jobs.
-_SETUP = 600.0
+_SETUP = 1800.0
 
 
 def run_peer(system: str, options: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -38,17 +39,20 @@ def run_peer(system: str, options: argparse.Namespace, directory: Path) -> dict[
     sandbox.run_inside(
         [
             "-m", "bench.peers.measure", system, "--directory", str(directory / system), "--size", str(options.size),
-            "--runtime", str(options.runtime), "--jobs", ",".join(options.jobs), "--output", str(report),
+            "--volume-size", str(options.volume_size), "--runtime", str(options.runtime),
+            "--jobs", ",".join(options.jobs), "--output", str(report),
         ],
         mark=mark_of(directory),
         timeout=_SETUP + count * (options.runtime + 60),
     )  # fmt: skip
+    shutil.rmtree(directory / system, ignore_errors=True)
     return dict(json.loads(report.read_text()))
 
 
 def run_curve(options: argparse.Namespace, directory: Path, say: LogFunction) -> dict[str, Any]:
-    """Run the block benchmark on Curve and on the raw disk."""
+    """Run the block benchmark on a loop device and on the raw disk."""
     given = ["--runtime", str(options.runtime), "--size", str(options.size), "--jobs", ",".join(options.jobs)]
+    given += ["--volume-size", str(options.volume_size), "--targets", "raw,fuse"]
     bench = block.Bench(block.parse_arguments(given), say)
     bench.all(directory)
     return bench.results
@@ -59,8 +63,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--systems", type=output.subset_of(SYSTEMS), default=",".join(SYSTEMS), help=f"some of {', '.join(SYSTEMS)}"
     )
-    parser.add_argument("--runtime", type=float, default=5.0, help="seconds per job and system")
-    parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
+    used_volume.add_arguments(parser)
     parser.add_argument(
         "--jobs", type=output.subset_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
     )

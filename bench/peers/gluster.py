@@ -60,8 +60,11 @@ class Gluster:
         self._daemons = Daemons(directory / "log")
 
     def up(self, size: int) -> str:
-        """Start and mount the volume, and return the path for a test file on it."""
-        return str(self.mounted() / "file")
+        """Start and mount the volume, and return the path of a sparse file of `size` bytes on it."""
+        path = self.mounted() / "file"
+        with path.open("wb") as file:
+            file.truncate(size)
+        return str(path)
 
     def mounted(self) -> Path:
         for part in ("work", "run", "brick1", "brick2", "brick3"):

@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from bench.harness import block_jobs
+from bench.harness import block_jobs, used_volume
 from bench.harness.output import subset_of
 from bench.peers.ceph import Ceph
 from bench.peers.gluster import Gluster
@@ -31,15 +31,19 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     results: dict[str, Any] = {}
     try:
         report("starting")
-        place = peer.up(options.size)
+        areas = used_volume.Areas(large=options.volume_size or options.size, small=options.size)
+        place = peer.up(areas.large)
         report(f"filling {place}")
-        block_jobs.fill(target, place, size=options.size, report=directory / "fill.json")
+        volume = used_volume.UsedVolume(target, place, areas, directory / "fio.json")
+        if options.snapshots:
+            block_jobs.fill(target, place, size=options.size, report=directory / "fill.json")
+        else:
+            # A file on GlusterFS has no snapshots of its own, and neither system has a WAL that must be filled first.
+            volume.prepare(peer.snapshot if isinstance(peer, Ceph) else lambda: None, log_size=0)
         for job in block_jobs.JOBS:
             if options.jobs and job.key not in options.jobs:
                 continue
-            found = block_jobs.run(
-                job, target, place, size=options.size, runtime=options.runtime, report=directory / "fio.json"
-            )
+            found = volume.run(job, options.runtime)
             results[job.key] = {"value": round(found.value, 1), "p99_us": round(found.p99_us, 1)}
             report(f"{job.key}: {found.value:,.0f} {job.unit}")
             if isinstance(peer, Ceph) and options.snapshots:
@@ -67,6 +71,7 @@ def main() -> None:
     parser.add_argument("system", choices=["ceph", "gluster", "gluster-strict"])
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--size", type=int, required=True)
+    parser.add_argument("--volume-size", type=int, help="size that random jobs span (default: --size)")
     parser.add_argument("--runtime", type=float, required=True)
     parser.add_argument("--jobs", type=subset_of(block_jobs.KEYS), default="")
     parser.add_argument("--snapshots", type=int, default=0, help="repeat each job after this many snapshots (Ceph)")

@@ -13,14 +13,14 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
-from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
 from curve_storage.startup.tls_mode import TlsMode
 from testkit.playground import proc_stats
@@ -30,6 +30,8 @@ _LOCK = "owner"
 UP_TIMEOUT = 180.0
 LOG_SIZE = LogConfig().max_size
 """The size of a WAL in production, which is larger than the playground's default."""
+_starting = threading.Lock()
+"""Lets one cluster start at a time. Otherwise two could choose the same port before either listens on it."""
 
 LogFunction = Callable[[str], None]
 
@@ -155,19 +157,6 @@ class BenchmarkCluster:
         return sum(usage.cpu for usage in proc_stats.read(self.processes()).values())
 
 
-class _PlaygroundOfAnyCommit(Playground):
-    """A playground that can also run the daemons of commits in which `chunk_files` was still called `pool`."""
-
-    def start_missing(self, layout: PlaygroundLayout, leave: Collection[str] = ()) -> list[str]:
-        search_path = {**os.environ, **self.environment}.get("PYTHONPATH", "").split(os.pathsep)
-        models = (Path(each, "curve_storage/block/chunkserver/config.py") for each in search_path)
-        model = next(filter(Path.exists, models), None)
-        if model is not None and "chunk_files" not in model.read_text():
-            for config in self.directory.glob("config/chunkserver*.yaml"):
-                config.write_text(config.read_text().replace("chunk_files:", "pool:"))
-        return super().start_missing(layout, leave)
-
-
 @contextmanager
 def benchmark_cluster(
     directory: Path,
@@ -190,7 +179,7 @@ def benchmark_cluster(
     Like a cluster on Kubernetes, it uses tokens and mutual TLS. `environment` has additional variables
     for the daemons and the CLI, such as a PYTHONPATH with the packages of another commit.
     """
-    playground = _PlaygroundOfAnyCommit(directory / f"playground{suffix}", report, environment)
+    playground = Playground(directory / f"playground{suffix}", report, environment)
     options = PlaygroundOptions(
         disk_size=disk_size,
         log_size=log_size,
@@ -204,7 +193,8 @@ def benchmark_cluster(
         local_pools=local_pools,
     )
     try:
-        asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
+        with _starting:
+            asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
         yield BenchmarkCluster(playground)
     finally:
         for problem in asyncio.run(playground.down(delete=True)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -74,6 +75,16 @@ def cpu_seconds(pid: int) -> float:
     """Return a process's CPU time with the precision of the scheduler, or raise OSError if it has exited."""
     # This is the clock ID that clock_getcpuclockid(3) returns, which Python does not provide.
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def thread_cpu_seconds(pid: int) -> dict[int, float]:
+    """Return the CPU time of each of a process's threads by its ID, or raise OSError if the process has exited."""
+    found = {}
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        # Threads of a pool can exit at any time.
+        with suppress(OSError):
+            found[int(thread.name)] = int((thread / "schedstat").read_text().split()[0]) / 1e9
+    return found
 
 
 def bytes_written(pid: int) -> int:

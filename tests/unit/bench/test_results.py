@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from bench import side_by_side
 from bench.block import __main__ as block
-from bench.block import compare, footprint, stalls
-from bench.harness import block_jobs, goals, history, output
+from bench.block import footprint, stalls
+from bench.harness import block_jobs, commits, goals, history, output
 from bench.harness.block_jobs import JOBS
 from bench.harness.latency_probe import Wait
 from bench.peers import ceph, gluster, report
@@ -29,7 +30,7 @@ def text(table: Any) -> str:
 RESULTS: dict[str, dict[str, Any]] = {
     "write_4k_qd32": {
         "raw": 40_000.0, "raw_sync": 10_000.0, "fuse": 16_000.0, "nbd": 20_000.0, "ceph": 2_500.0,
-        "cpu_us_nbd": {"volume": 20.0, "chunkserver1": 12.0, "chunkserver2": 9.0},
+        "costs": {"fuse": {"total": 0.041, "busiest thread": 0.012, "checkpoints": 3}},
     },
     "read_4k_qd32": {"raw": 100_000.0, "bare": 50_000.0, "nbd": 39_999.0},
 }  # fmt: skip
@@ -70,7 +71,7 @@ def test_table_shows_ratios_and_cpu_time() -> None:
     lines = text(block.table(RESULTS, SHOWN)).splitlines()
     write = next(line for line in lines if line.startswith("write_4k_qd32"))
     read = next(line for line in lines if line.startswith("read_4k_qd32"))
-    assert "200 %" in write and "80 %" in write and write.count("met") == 1 and "21" in write.split()
+    assert "200 %" in write and "80 %" in write and write.count("met") == 1 and write.split()[-3:] == ["41", "12", "3"]
     assert "40 %" in read and "80 %" in read
 
 
@@ -83,7 +84,7 @@ def test_table_rates_both_attachments_by_their_share_of_the_baseline() -> None:
 def test_peer_comparison_table_shows_ratios() -> None:
     shown = text(report.table(RESULTS, SHOWN, ["curve", "ceph", "gluster"]))
     write = next(line for line in shown.splitlines() if line.startswith("write_4k_qd32"))
-    assert "8.0 ×" in write and "2,500" in write
+    assert "6.40 ×" in write and "2,500" in write
     assert report.ratio_to_peer(RESULTS["read_4k_qd32"], "ceph") is None
     assert all(system in report.MEANING for system in report.SYSTEMS)
     assert "ceph (ceph version 16)" in report.durability(["ceph"], {"ceph": "ceph version 16"})
@@ -137,29 +138,15 @@ def test_machine_description_has_cores_memory_kernel_and_cpu_model() -> None:
     assert history.cpu_model("") == ""
 
 
-def test_comparison_computes_ratios_within_each_round() -> None:
-    rounds: list[compare.Round] = [
-        ({"j": {"nbd": 100.0}}, {"j": {"nbd": 110.0}}),
-        # The machine was slow for both sides in this round.
-        ({"j": {"nbd": 50.0}}, {"j": {"nbd": 60.0}}),
-        ({"j": {"nbd": 100.0}}, {"j": {"nbd": 100.0}}),
-        # This round has a result for only one side, so it is ignored.
-        ({}, {"j": {"nbd": 900.0}}),
-    ]
-    (found,) = compare.compare(rounds, ["j", "other"], ["nbd", "fuse"])
-    assert found.ratios == pytest.approx((1.1, 1.2, 1.0)) and found.median == pytest.approx(1.1)
-    assert (found.a, found.b) == (100.0, 100.0)
-    assert "1.100" in text(compare.table([found], ("A 1", "B 2")))
-
-
 def test_compared_checkout_takes_precedence_over_installed_package(tmp_path: Path) -> None:
     package = tmp_path / "storage_daemon" / "curve_storage"
     package.mkdir(parents=True)
     (package / "__init__.py").write_text("")
-    compare.verify(tmp_path)
+    assert commits.packages_of(str(tmp_path)) == commits.packages_of(str(package.parent)) == package.parent
+    commits.verify(package.parent)
     shutil.rmtree(package)
     with pytest.raises(RuntimeError, match="not what would be measured"):
-        compare.verify(tmp_path)
+        commits.verify(package.parent)
 
 
 def test_peak_memory_is_merged_per_process() -> None:
@@ -174,8 +161,8 @@ def test_peak_memory_is_merged_per_process() -> None:
     [
         (block.parse_arguments, ["--jobs", "nonsense"]),
         (block.parse_arguments, ["--targets", "tape"]),
-        (compare.parse_arguments, ["a"]),
-        (compare.parse_arguments, ["a", "b", "--jobs", ""]),
+        (side_by_side.parse_arguments, ["--rounds", "0"]),
+        (side_by_side.parse_arguments, ["--jobs", ""]),
         (footprint.parse_arguments, ["--parts", "soul"]),
     ],
 )
