@@ -153,7 +153,6 @@ TEXTS: dict[str, dict[str, str]] = {
         "full_report_every": "Every n-th heartbeat reports all copysets, not only changed ones",
         "election_timeout_ms": "Milliseconds without a leader until a copyset elects another",
         "max_inflight": "Maximum concurrent requests. Others get `overloaded` and are retried",
-        "open_chunks": "Maximum number of open chunk files",
     },
     "objectserver": {},
     "fs-worker": {},

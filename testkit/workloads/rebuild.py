@@ -13,7 +13,7 @@ from pathlib import Path
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import commands
-from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
 from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import create_directory

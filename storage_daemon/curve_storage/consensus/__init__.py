@@ -9,7 +9,8 @@ each imports only from those listed before it:
 - `host`: the event loop integration, with network transport, timers, checkpoints and Raft snapshot transfer.
 
 `api` defines the interface between a host and its state machines, `config` the tunables, and `entry` the log entries.
-`payloads` lets a state machine store large payloads itself instead of in the WAL.
+`payloads` lets a state machine store large payloads itself instead of in the WAL, and `prefetcher` lets it
+read from the disk in the background before entries are applied.
 
 Two terms are easily confused. A checkpoint makes a state machine durable on the local disk, so that old log entries can
 be discarded. A snapshot is the state that a leader streams to a member whose missing entries have been discarded.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
-from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
 from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
@@ -17,6 +17,7 @@ from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig, RaftConfig
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
+from curve_storage.consensus.multiraft.group import Group
 from curve_storage.consensus.raft.messages import APPEND_REPLY
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
@@ -117,7 +118,9 @@ class Member:
         self.pool = ChunkPool(
             data / "pool", ChunkFilesConfig(size=FILES * 17 * MiB, first_batch=FILES, ready=2, reserve=0), self.failed
         )
-        around = CopysetContext(self.pool, OpenFiles(6), self.io, self, self.failed, CopysetSource, CopysetSink)  # type: ignore[arg-type]
+        # With the lower limit, dirty files must be synced and closed between checkpoints.
+        files = OpenFiles(2 if seed % 2 else 6)
+        around = CopysetContext(self.pool, files, self.io, self, self.failed, CopysetSource, CopysetSink)  # type: ignore[arg-type]
         self.copysets = BlockCopysets(data, around, trash_retention=300)
         self.pool.scan(self.copysets.count_chunk_files())
         while self.pool.step():
@@ -151,6 +154,11 @@ class Member:
     def done(self, *_: Any) -> None: ...
 
     members_changed = snapshot_needed = done
+
+    def prefetch(self, group: Group, work: Coroutine[Any, Any, None]) -> None:
+        """Skip the work, because `turn` cannot wait. Applying the entries then opens their files itself."""
+        work.close()
+        self.engine.finish_prefetch(group)
 
     def failed(self, *error: Any) -> None:
         raise Loss(f"the disk failed: {error}")

@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import raft_snapshot_sink, raft_snapshot_space, state_machine
+from curve_storage.block.chunkserver.copyset import file_opener, raft_snapshot_sink, raft_snapshot_space, state_machine
 from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, ChangeIndex
+from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
+from curve_storage.block.chunkserver.copyset.file_opener import FileOpener
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk import writeback
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
@@ -19,7 +21,7 @@ from curve_storage.consensus.wal.segment_reader import SegmentReader
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.replica_server import snapshot_install
 from curve_storage.system import atomic_file
-from tests.simulation.mutations.registry import COPYSET, LOG, apply_in_spite_of, mutation
+from tests.simulation.mutations.registry import COPYSET, LOG, OPEN_FILES, apply_in_spite_of, mutation
 
 
 @mutation("WAL records are accepted without verifying their checksum", LOG)
@@ -147,6 +149,21 @@ def changed_checksums_are_not_flushed(patch: pytest.MonkeyPatch) -> None:
         self._changed_pages = before
 
     patch.setattr(ChunkFile, "_set_entries", set_entries)
+
+
+@mutation("A dirty chunk file is closed without a sync when too many are open", COPYSET)
+def dirty_files_are_closed_unsynced(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ChunkDirectory, "sync_now", lambda self, chunk: bool(chunk.flush()))
+
+
+@mutation("Entries are applied without waiting for their chunk files to be opened", OPEN_FILES, "loop")
+def entries_open_their_files_on_the_loop(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FileOpener, "count_ready", lambda self, entries: len(entries))
+
+
+@mutation("A leader whose disk does not open a chunk file keeps its leadership", OPEN_FILES, "hang")
+def leaders_wait_for_hung_opens(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(file_opener, "SLOW_OPEN_SECONDS", 1e6)
 
 
 @mutation("A checkpoint's writer table is newer than its index", COPYSET)

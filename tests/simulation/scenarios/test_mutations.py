@@ -22,6 +22,7 @@ from tests.simulation.mutations.registry import (
     LAYERS,
     LOG,
     OBJECTS,
+    OPEN_FILES,
     PAYLOAD_SCENARIOS,
     PAYLOADS,
     SHARED_VOLUMES,
@@ -38,6 +39,7 @@ from tests.simulation.scenarios import (
     test_instant_restore,
     test_log_crash_sweep,
     test_object_servers,
+    test_open_files,
     test_persistent_faults,
     test_shared_volumes,
     test_snapshot_operations,
@@ -91,6 +93,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
     elif kind == OBJECTS:
         # Each scenario also runs as a separate test, without a mutation.
         test_object_servers.check(focus)
+    elif kind == OPEN_FILES:
+        test_open_files.CHECKS[focus]()
     elif kind == HOSTILE:
         test_hostile_client.CHECKS[focus]()
     elif kind == SHARED_VOLUMES:

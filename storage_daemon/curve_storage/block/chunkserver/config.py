@@ -65,6 +65,10 @@ class ChunkServerConfig(DaemonConfig):
         description="Bandwidth limit for merging the layers of deleted snapshots and flattening clones, in bytes per "
         "second",
     )
-    open_chunks: int = Field(
-        default=4096, ge=16, description="Maximum number of open chunk files; each uses 18 KiB of memory"
+    open_chunks: int | None = Field(
+        default=None,
+        ge=16,
+        description="Number of chunk files to keep open; each uses 19 KiB of memory. By default, they get a quarter "
+        "of the container's memory limit, or else 1% of the machine's memory. They never get more than a third of the "
+        "process's limit of open files",
     )

@@ -13,16 +13,19 @@ Startup proceeds in this order:
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from curve_storage.block.chunkserver import inventory
 from curve_storage.block.chunkserver.config import ChunkServerConfig
-from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.file_opener import pass_leadership_on
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
 from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.disk.open_limit import open_file_limit, process_limits
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
@@ -90,7 +93,7 @@ class ChunkServer:
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
         threads = DiskThreads()
         daemon.closing.callback(threads.shutdown)
-        files = OpenFiles(config.open_chunks)
+        files = OpenFiles(open_file_limit(config.open_chunks, process_limits()))
         self._context = context = CopysetContext(
             self.pool, files, daemon.io, self.disk, self.disk.failed, CopysetSource, CopysetSink, threads
         )
@@ -106,6 +109,8 @@ class ChunkServer:
         """
         daemon = self.daemon
         host = daemon.create_host(self.disk.failed)
+        host.disk_watchdog.longest_read_seconds = self._context.threads.longest_read_seconds
+        self._context.on_slow_open = partial(pass_leadership_on, host)
         self.statistics = IoStatistics()
         self.repairer = self._context.peers = Repairer(
             host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)
@@ -126,7 +131,7 @@ class ChunkServer:
         daemon = self.daemon
         await daemon.replay(self.copysets)
         self.service.context.loading = False
-        daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
+        daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk, self._context.files))
         store = ChunkStore(
             self.copysets, self.pool, self.disk, self.statistics, daemon.clock, self.repairer.damaged_volumes
         )

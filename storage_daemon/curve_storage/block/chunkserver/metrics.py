@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
@@ -24,6 +25,10 @@ _HALTED = scraped.gauge(
 _HIBERNATING = scraped.gauge("curve_chunkserver_copysets_hibernating", "Idle replicas whose Raft timers are suspended")
 _APPLY_LAG = scraped.gauge("curve_chunkserver_apply_lag_entries", "Committed entries not yet applied")
 _CHUNKS = scraped.gauge("curve_chunkserver_chunks", "Chunks on this disk")
+_OPEN = scraped.gauge("curve_chunkserver_open_chunks", "Chunk and layer files that are open")
+_OPEN_LIMIT = scraped.gauge(
+    "curve_chunkserver_open_chunks_limit", "Open files beyond which one is closed for each that is opened"
+)
 _LAYERS = scraped.gauge("curve_chunkserver_layers", "Layer files, which hold the writes after a snapshot or a clone")
 _LAYER_BYTES = scraped.gauge("curve_chunkserver_layer_bytes", "Bytes in layer files")
 _CLONED = scraped.gauge("curve_chunkserver_cloned_chunks", "Cloned chunks that still read from their source")
@@ -36,11 +41,14 @@ _READ_ONLY = scraped.gauge("curve_chunkserver_read_only", "1 while the file syst
 class ChunkServerGauges(ScrapeCollector):
     """Collects gauges for the chunk pool, the replicas and the disk."""
 
-    def __init__(self, host: ConsensusHost, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor) -> None:
+    def __init__(
+        self, host: ConsensusHost, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor, files: OpenFiles
+    ) -> None:
         self._host = host
         self._copysets = copysets
         self._pool = pool
         self._disk = disk
+        self._files = files
 
     def samples(self) -> Iterator[Sample]:
         pool = self._pool.status()
@@ -57,6 +65,8 @@ class ChunkServerGauges(ScrapeCollector):
         yield _HIBERNATING.sample(sum(one.hibernating for one in statuses))
         yield _APPLY_LAG.sample(sum(one.commit - one.applied for one in statuses))
         yield _CHUNKS.sample(files - layers)
+        yield _OPEN.sample(len(self._files))
+        yield _OPEN_LIMIT.sample(self._files.limit)
         yield _LAYERS.sample(layers)
         yield _LAYER_BYTES.sample(sum(table.size for table in tables))
         yield _CLONED.sample(sum(table.dependent_chunks for table in tables))

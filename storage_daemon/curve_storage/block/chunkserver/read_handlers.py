@@ -127,7 +127,7 @@ class ReadHandlers:
         Raises PermissionDenied for another volume's chunk, and ChunkNotExist if the range has no data, among others.
         """
         volume = meta.volume
-        await copyset.chunks.prefetch(chunk, copyset.context.io)
+        await copyset.open_chunk(chunk)
         self._context.check_chunk(copyset, chunk, volume)
         if copyset.allocations.unrestored:
             copyset.allocations.check_restored(chunk, offset, length)

@@ -151,8 +151,10 @@ class ChunkService:
         await self._host.read_barrier(meta.group)
         for chunk in meta.chunks:
             if copyset.chunks.exists(chunk):
-                await copyset.chunks.prefetch(chunk, copyset.context.io)
-        # `owner` may read a chunk's header, which is why those were prefetched. It returns 0 if the owner is unknown.
+                await copyset.open_chunk(chunk)
+                # This remembers the owner, because the file may be closed again before the loop ends.
+                copyset.owner(chunk)
+        # `owner` returns 0 if it is unknown.
         own = [chunk for chunk in meta.chunks if copyset.owner(chunk) in (0, meta.volume)]
         self.context.copyset(meta.group)  # The replica may have been removed in the meantime.
         header, payload = commands.delete_volume(meta.volume, own, copyset.writers.expired_tombstones())
@@ -195,6 +197,7 @@ class ChunkService:
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
         check_extent(meta.offset, meta.length, MAX_READ_LENGTH)
+        await self.context.copyset(meta.group).open_chunk(meta.chunk)
         # A peer that is about to drop its own copy asks for data that would survive a power failure here.
         copyset = await ensure_durable(self.context.copyset(meta.group), meta)
         where = f"chunkserver {self._host.member_id} chunk {meta.chunk}"

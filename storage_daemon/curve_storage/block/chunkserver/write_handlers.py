@@ -19,6 +19,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
@@ -180,11 +181,23 @@ class WriteHandlers:
         if _is_new_leader(copyset):
             self._context.spawn(request, self._after_election(request, copyset, handler))
             return None
+        unchecked: list[int] = []
         for chunk, seq, offset, length in extents:
             check_extent(offset, length, CHUNK_SIZE)
             _check_sequence(meta.volume, seq, meta.low)
-            self._context.check_chunk(copyset, chunk, meta.volume)
+            if not self._context.check_chunk(copyset, chunk, meta.volume, wait=False):
+                unchecked.append(chunk)
+        if unchecked:
+            self._context.spawn(request, self._after_reading_owners(request, copyset, unchecked, handler))
+            return None
         return copyset if self._admit_sn(request, copyset, meta) else None
+
+    async def _after_reading_owners(
+        self, request: Request, copyset: Copyset, chunks: list[int], handler: Callable[[Request], None]
+    ) -> None:
+        """Run `handler` once the replica has learned the volume of each chunk from the header of its file."""
+        await gather_all([_read_owner(copyset, chunk) for chunk in chunks])
+        handler(request)
 
     def _is_space_short(self) -> bool:
         """Return whether a peer has reported a shortage of space, or committed writes wait for space on this disk."""
@@ -259,7 +272,7 @@ class WriteHandlers:
         self._context.spawn(request, self._prefetch_and_discard(request, copyset, prefix, meta))
 
     async def _prefetch_and_discard(self, request: Request, copyset: Copyset, prefix: bytes, meta: ChunkMeta) -> None:
-        await copyset.chunks.prefetch(meta.chunk, copyset.context.io)
+        await copyset.open_chunk(meta.chunk)
         self._discard(request, prefix, meta, is_prefetched=True)
 
     def _on_discarded(self, request: Request, meta: ChunkMeta, refusal: Any, error: CurveError | None) -> None:
@@ -311,6 +324,12 @@ class WriteHandlers:
             if snapshots.is_unannounced or meta.sn > highest_plausible:
                 raise unannounced_sequence_error(meta.volume, meta.sn)
         return True
+
+
+async def _read_owner(copyset: Copyset, chunk: int) -> None:
+    await copyset.open_chunk(chunk)
+    # The replica remembers the result, even if the file is closed again.
+    copyset.owner(chunk)
 
 
 def _is_new_leader(copyset: Copyset) -> bool:

@@ -20,6 +20,8 @@ class DiskWatchdog:
     def __init__(self, monotonic: Callable[[], float], stalled: Callable[[], bool]) -> None:
         self._monotonic = monotonic
         self._stalled = stalled
+        self.longest_read_seconds: Callable[[], float] = lambda: 0.0
+        """Returns the age of the oldest unfinished read. The state machines read the disk, so their server sets it."""
         self._is_writing_batch = False
         self._batch_began = 0.0
         self._writes: list[float] = []

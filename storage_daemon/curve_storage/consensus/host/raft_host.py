@@ -21,8 +21,9 @@ import asyncio
 import contextlib
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -372,6 +373,15 @@ class RaftHost:
 
     def members_changed(self, group: Group) -> None:
         self._transport.have_members_changed = True
+
+    def prefetch(self, group: Group, work: Coroutine[Any, Any, None]) -> None:
+        self.spawn(work, "prefetch").add_done_callback(partial(self._on_prefetched, group))
+
+    def _on_prefetched(self, group: Group, task: asyncio.Task[None]) -> None:
+        # After an error too, because applying the entries meets that error again and handles it.
+        if self._running:
+            self.engine.finish_prefetch(group)
+            self.schedule()
 
     def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
         return self._loader.hold_back(group, messages)

@@ -409,9 +409,37 @@ class MultiRaftEngine:
                 complete_reads(group, ready, self._listener)
             for need in ready.snapshots:
                 self._listener.snapshot_needed(group, need.member_id)
-            if ready.committed:
-                return ready.committed
+            if ready.committed and (entries := self._without_disk_reads(group, raft, ready.committed)):
+                return entries
         return []
+
+    def _without_disk_reads(self, group: Group, raft: Raft, committed: list[LogEntry]) -> list[LogEntry]:
+        """Return the first committed entries that can be applied without a disk read, and put the others back.
+
+        If there are none, the group applies nothing until the reads have been done in the background.
+        """
+        prefetcher = group.prefetcher
+        if prefetcher is None:
+            return committed
+        first = committed[0].index
+        count = group.prefetched_index - first + 1
+        if count <= 0:
+            count = prefetcher.count_ready(committed)
+        if count >= len(committed):
+            return committed
+        raft.log.put_back_committed(first + count)
+        if not count:
+            covered, work = prefetcher.prefetch(committed)
+            group.prefetched_index = first + covered - 1
+            raft.output.prefetching = True
+            self._listener.prefetch(group, work)
+        return committed[:count]
+
+    def finish_prefetch(self, group: Group) -> None:
+        """Resume applying a group's entries, because the work of the listener's `prefetch` has ended."""
+        if group.raft is not None:
+            group.raft.output.prefetching = False
+            self.mark_dirty(group)
 
     def _save(self, group: Group, raft: Raft, ready: Ready) -> None:
         """Append a Raft core's new state and entries to the WAL, leaving out the payloads that its machine stores."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Coroutine
 from typing import Any, Protocol
 
 from curve_storage.consensus.api import Buffer, Membership, Role, StateMachine
 from curve_storage.consensus.multiraft.overwrite_gate import OverwriteGate
 from curve_storage.consensus.multiraft.version_halt import VersionHalt
 from curve_storage.consensus.payloads import PayloadStore
+from curve_storage.consensus.prefetcher import Prefetcher
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.wal.group_index import GroupLog
@@ -59,6 +61,8 @@ class Group:
         "overwrite_gate",
         "payloads",
         "pending",
+        "prefetched_index",
+        "prefetcher",
         "queue",
         "raft",
         "reads",
@@ -74,6 +78,9 @@ class Group:
         # Entries of at least this size are offered to `payloads`. Without a store, no entry is large enough.
         self.min_external_bytes: int = self.payloads.min_bytes if self.payloads is not None else 1 << 40
         self.overwrite_gate: OverwriteGate | None = OverwriteGate(self.payloads) if self.payloads is not None else None
+        self.prefetcher: Prefetcher | None = getattr(machine, "prefetcher", None)
+        self.prefetched_index = 0
+        """The last entry that `prefetcher` has worked for. No entry waits twice, so applying always makes progress."""
         self.log = log
         self.raft = raft
         self.membership = membership
@@ -127,6 +134,10 @@ class EngineListener(Protocol):
     def snapshot_needed(self, group: Group, member_id: int) -> None: ...
 
     def members_changed(self, group: Group) -> None: ...
+
+    def prefetch(self, group: Group, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, which the group's next entries wait for, and then call the engine's `finish_prefetch`."""
+        ...
 
     def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the Raft messages that must wait for a payload stored outside the WAL, and return those to send now.

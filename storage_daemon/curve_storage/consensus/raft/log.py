@@ -294,3 +294,7 @@ class RaftLog:
         entries = self.slice(self.applying + 1, high, max_bytes, max_count)
         self.applying = entries[-1].index
         return entries
+
+    def put_back_committed(self, index: int) -> None:
+        """Make `take_committed` return its last entries again, from `index` on, because they were not applied."""
+        self.applying = index - 1

@@ -20,7 +20,7 @@ class ReadyBuilder:
 
     __slots__ = (
         "_leader", "_membership", "_number", "_role", "_term", "config", "hold_apply", "log", "out", "paused",
-        "reads", "replication",
+        "prefetching", "reads", "replication",
     )  # fmt: skip
 
     def __init__(self, config: RaftConfig, log: RaftLog, out: Outbox, leadership: Leadership) -> None:
@@ -34,6 +34,8 @@ class ReadyBuilder:
         """
         self.paused = False
         """Whether applying is briefly suspended at the state machine's request."""
+        self.prefetching = False
+        """Whether applying is suspended while the state machine reads from the disk what the next entries need."""
         # The number of the last `Ready` that had something to persist.
         self._number = 0
         # The role, term, leader and membership that were last reported to the host.
@@ -50,7 +52,7 @@ class ReadyBuilder:
         membership = log.membership
         # There is something to persist if the term or vote has changed, or if entries have not been handed out yet.
         must_save = out.changed or log.unstable <= log.last
-        must_apply = log.applicable and not (self.hold_apply or self.paused)
+        must_apply = log.applicable and not (self.hold_apply or self.paused or self.prefetching)
         same_role = role is self._role and out.term == self._term and leader == self._leader
         if (
             same_role

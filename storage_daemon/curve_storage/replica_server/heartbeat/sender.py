@@ -269,13 +269,17 @@ class HeartbeatSender:
         return changes, signatures
 
     def _disk_usage(self, now: float) -> DiskUsage:
-        """Return the state and the usage of the disk. It counts as failed while a write hangs."""
+        """Return the state and the usage of the disk. It counts as failed while a write or a read hangs."""
         usage = self._store.usage()
         limit = LOCAL_HUNG_WRITE_SECONDS if self._is_local else HUNG_WRITE_SECONDS
-        if self.disk_watchdog.longest_wait_seconds(now) < limit:
+        if self.disk_watchdog.longest_wait_seconds(now) >= limit:
+            operation = "write"
+        elif self.disk_watchdog.longest_read_seconds() >= limit:
+            operation = "read"
+        else:
             return usage
         return replace(
-            usage, state=mds_pb2.DISK_STATE_ERROR, message=f"a write has not returned for more than {limit:g} s"
+            usage, state=mds_pb2.DISK_STATE_ERROR, message=f"a {operation} has not returned for more than {limit:g} s"
         )
 
     def _to_wall_ms(self, monotonic: float) -> int:

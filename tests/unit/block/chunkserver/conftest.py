@@ -17,7 +17,7 @@ import pytest
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import checkpoint, commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
-from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
 from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets, create_directory

@@ -9,11 +9,14 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from curve_storage.block.chunkserver.copyset import chunk_directory
 from curve_storage.block.chunkserver.disk import chunk_file
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.integrity.repair import Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import read as read_any
 from curve_storage.consensus.api import Membership
@@ -146,22 +149,10 @@ async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
     await write(node, channel, 1, 0, block(1))
     await node.machine.checkpoint()
     node.machine.load()
-    heads = 0
-    really_preadv = os.preadv
-    really_pread = os.pread
-
-    def preadv(descriptor: int, buffers: list[Any], offset: int, flags: int = 0) -> int:
-        if flags and not offset and not heads:
-            raise BlockingIOError
-        return really_preadv(descriptor, buffers, offset, flags)
-
-    def pread(descriptor: int, length: int, offset: int) -> bytes:
-        nonlocal heads
-        heads += not offset
-        return really_pread(descriptor, length, offset)
-
-    monkeypatch.setattr(os, "preadv", preadv)
-    monkeypatch.setattr(os, "pread", pread)
+    opened = Mock(wraps=ChunkFile.open)
+    opened_in_thread = Mock(wraps=chunk_directory._open_ahead)
+    monkeypatch.setattr(ChunkFile, "open", opened)
+    monkeypatch.setattr(chunk_directory, "_open_ahead", opened_in_thread)
     if kind is MessageType.CHUNK_READV:
         meta = VECTOR.pack(node.parts.GROUP, 5, 1, 1, 0, 1) + EXTENT.pack(1, 0, 0, BLOCK_SIZE)
         assert bytes(await call(channel, kind, meta)) == block(1)
@@ -170,7 +161,7 @@ async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
         assert not node.machine.chunks.exists(1)
     else:
         assert await read(node, channel, 1, 0, BLOCK_SIZE) == block(1)
-    assert heads == 2, "a thread brings it into the cache first"
+    assert opened.call_count == opened_in_thread.call_count == 1
 
 
 async def test_deferred_writes_are_served_to_peers_but_do_not_count_as_stored(node: Node) -> None:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections import OrderedDict
 from collections.abc import Collection, Iterable
 from concurrent.futures import Executor
 from pathlib import Path
@@ -31,18 +30,17 @@ from typing import Final
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.missing_data import MissingData
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile, prefetch_head
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX, LAYER_PREFIX
-from curve_storage.errors import NoSpace, Unavailable
+from curve_storage.errors import CurveError, NoSpace, Unavailable
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE
 
 PREFIX: Final = CHUNK_PREFIX
 PREFIXES: Final = (CHUNK_PREFIX, LAYER_PREFIX)
-_MAX_TRIM_SCAN: Final = 32
-"""How many open chunk files one call to `OpenFiles.trim` considers for closing."""
 _MIN_FREE_FILES: Final = 4
 """How many free files the pool must have to give one to a log entry that may never be committed."""
 
@@ -71,50 +69,12 @@ def parse_chunk_file_name(name: str) -> int | None:
     return chunk if name == chunk_file_name(chunk) else -1
 
 
-class OpenFiles:
-    """Limits the number of open chunk files of all copysets, using second-chance eviction.
-
-    Dirty chunks stay open until their checkpoint, so the limit can be exceeded temporarily.
-    """
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._queue: OrderedDict[ChunkFile, ChunkDirectory] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._queue)
-
-    def groups_with_bad_blocks(self) -> set[int]:
-        """Return the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""
-        return {directory.group for chunk, directory in self._queue.items() if chunk.bad}
-
-    def add(self, directory: ChunkDirectory, chunk: ChunkFile) -> None:
-        self.trim()
-        # Append after trimming, so that the chunk is not closed before the caller has used it.
-        self._queue[chunk] = directory
-
-    def remove(self, chunk: ChunkFile) -> None:
-        """Mark a chunk file as stale and forget it, so that its descriptor is closed when its last user is done.
-
-        A deleted file keeps its disk space for as long as it is open.
-        """
-        chunk.stale = True
-        self._queue.pop(chunk, None)
-
-    def trim(self) -> None:
-        """Close some idle chunk files if too many are open.
-
-        Changed files cannot be closed before their checkpoint, so this also runs after each checkpoint.
-        """
-        for _ in range(min(_MAX_TRIM_SCAN, len(self._queue))):
-            if len(self._queue) < self._limit:
-                break
-            oldest, owner = self._queue.popitem(last=False)
-            if oldest.dirty or oldest.used:
-                oldest.used = False
-                self._queue[oldest] = owner
-            else:
-                owner.close(oldest)
+def _open_ahead(path: Path, group: int, chunk: int) -> ChunkFile | None:
+    """Open a chunk file in a thread. Return None on failure, which `ChunkDirectory.get` meets again and reports."""
+    try:
+        return ChunkFile.open(path, group, chunk)
+    except (OSError, CurveError):
+        return None
 
 
 class ChunkDirectory:
@@ -127,11 +87,19 @@ class ChunkDirectory:
         self._files = files
         # The chunks that have a file on this disk. The value is None while the file is closed.
         self._chunks: dict[int, ChunkFile | None] = {}
+        # The closed files that a thread is opening. If a file is opened otherwise, deleted or replaced meanwhile, what
+        # the thread has read may be outdated. Its entry is then removed, so that the result is dropped.
+        self._opening: dict[int, asyncio.Future[ChunkFile | None]] = {}
+        self.sync_error: OSError | None = None
+        """The error of a failed `sync_now`. The kernel reports it only once, so the next checkpoint must raise it."""
         self._spare: set[int] = set()
         self.pinned: set[int] = set()
         self.missing = MissingData()
         """The missing chunks, and what is known about the bad blocks of the others."""
         self._dirty: list[ChunkFile] = []
+        # The chunks that have changed since the last checkpoint, but that `sync_now` has taken out of `_dirty`. A
+        # change such as a repair has no log entry, and is complete only when a checkpoint has recorded it.
+        self._synced_early: set[int] = set()
         # The volume that first wrote each chunk. For a present chunk, this only caches the file's header.
         self._owners: dict[int, int] = {}
         self.removed = False
@@ -212,7 +180,7 @@ class ChunkDirectory:
         """Return the open chunk, opening it if necessary, or None if it has no file on this disk.
 
         Raises:
-            BlockingIOError: `wait` is false and the header is not in the page cache. Use `prefetch`, then retry.
+            BlockingIOError: `wait` is false and the file is closed. Use `prefetch`, then retry.
             DiskFailed: The file cannot be opened.
             Unavailable: The replica was removed.
         """
@@ -223,20 +191,24 @@ class ChunkDirectory:
         if chunk not in self._chunks:
             return None
         self.check_not_removed()
+        if not wait:
+            raise BlockingIOError
         path = self.path / chunk_file_name(chunk)
         try:
-            chunk_file = ChunkFile.open(path, self.group, chunk, wait)
-        except BlockingIOError:
-            raise
+            chunk_file = ChunkFile.open(path, self.group, chunk)
         except OSError as error:
             raise disk_failed(error, path) from error
+        self._on_opened(chunk_file)
+        return chunk_file
+
+    def _on_opened(self, chunk_file: ChunkFile) -> None:
+        self._opening.pop(chunk_file.id, None)
         self.missing.on_opened(chunk_file)
-        self._chunks[chunk] = chunk_file
+        self._chunks[chunk_file.id] = chunk_file
         self._files.add(self, chunk_file)
         # Opening has recorded the bad blocks only in the header in memory, so the next checkpoint must write it.
         if chunk_file.bad:
             self.mark_dirty(chunk_file)
-        return chunk_file
 
     def owner(self, chunk: int, wait: bool = True) -> int:
         """Return the ID of the volume that first wrote the chunk, or 0 if unknown.
@@ -252,10 +224,24 @@ class ChunkDirectory:
         return volume
 
     async def prefetch(self, chunk: int, io: Executor) -> None:
-        """Read the chunk's header into the page cache in a thread, so that `get` does not block the event loop."""
-        if chunk in self._chunks and self._chunks[chunk] is None:
+        """Open the chunk's file in a thread, so that `get` does not block the event loop. May raise DiskFailed."""
+        if not self.is_closed(chunk) or self.removed:
+            return
+        opening = self._opening.get(chunk)
+        if opening is None:
             path = self.path / chunk_file_name(chunk)
-            await asyncio.get_running_loop().run_in_executor(io, prefetch_head, path)
+            opening = asyncio.get_running_loop().run_in_executor(io, _open_ahead, path, self.group, chunk)
+            self._opening[chunk] = opening
+        # Other tasks may be waiting for the same file, so cancelling this one must not cancel the future.
+        chunk_file = await asyncio.shield(opening)
+        if self._opening.get(chunk) is opening:
+            del self._opening[chunk]
+            if chunk_file is not None:
+                self._on_opened(chunk_file)
+
+    def is_closed(self, chunk: int) -> bool:
+        """Return whether the chunk has a file here that must be opened before it can be used."""
+        return self._chunks.get(chunk) is None and chunk in self._chunks
 
     def is_open(self, chunk: int) -> bool:
         return self._chunks.get(chunk) is not None
@@ -413,6 +399,7 @@ class ChunkDirectory:
         names = []
         for chunk in chunks:
             self.missing.on_deleted(chunk)
+            self._opening.pop(chunk, None)
             self._owners.pop(chunk, None)
             if chunk in self._chunks:
                 chunk_file = self._chunks.pop(chunk)
@@ -450,6 +437,7 @@ class ChunkDirectory:
         if chunk_file is not None:
             self._files.remove(chunk_file)
         self._chunks[chunk] = None
+        self._opening.pop(chunk, None)
         self.has_unsynced_names = True
         self.missing.on_replaced(chunk, snapshot_index)
         self._owners.pop(chunk, None)
@@ -457,7 +445,7 @@ class ChunkDirectory:
         return old_path
 
     def close(self, chunk: ChunkFile) -> None:
-        """Close a chunk's file, which must have no changes since the last checkpoint. Its next use reopens it."""
+        """Close a chunk's file, which must have no unsynced changes. Its next use reopens it."""
         if self._chunks.get(chunk.id) is chunk:
             self._chunks[chunk.id] = None
             self.missing.on_closed(chunk)
@@ -466,6 +454,7 @@ class ChunkDirectory:
     def close_all(self) -> None:
         """Close all chunks, because the directory is about to be replaced or removed."""
         self._pool.released.cancel(self.path)
+        self._opening.clear()
         for chunk, chunk_file in self._chunks.items():
             if chunk_file is not None:
                 self._files.remove(chunk_file)
@@ -497,15 +486,16 @@ class ChunkDirectory:
 
     def on_checkpoint(self) -> None:
         """Note that a checkpoint has made blocks fetched from peers durable, except in chunks changed since."""
-        self.fetched &= {chunk.id for chunk in self._dirty}
+        self.fetched &= {chunk.id for chunk in self._dirty} | self._synced_early
 
     @property
     def has_dirty(self) -> bool:
-        return bool(self._dirty)
+        return bool(self._dirty) or bool(self._synced_early)
 
     def take_dirty(self) -> list[ChunkFile]:
         """Return and clear the list of chunks changed since the last call. The caller must `flush` and sync each."""
         taken = self._dirty
+        self._synced_early = set()
         self._dirty = []
         return taken
 
@@ -520,6 +510,25 @@ class ChunkDirectory:
         # Any change from here on belongs to the next checkpoint.
         chunk.dirty = False
         return chunk.flush()
+
+    def sync_now(self, chunk: ChunkFile) -> bool:
+        """Sync a dirty chunk ahead of its checkpoint, blocking the event loop, and return whether that worked."""
+        try:
+            chunk.flush()
+        except OSError:
+            # The checkpoint repeats the write, and handles its error.
+            return False
+        try:
+            os.fdatasync(chunk.fd)
+        except OSError as error:
+            self.sync_error = error
+            return False
+        chunk.dirty = False
+        # The list would keep the descriptor open. A checkpoint in progress may have taken the chunk from it already.
+        if chunk in self._dirty:
+            self._dirty.remove(chunk)
+            self._synced_early.add(chunk.id)
+        return True
 
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:
         """Include these changed chunks in the next checkpoint again, because the current one has failed."""

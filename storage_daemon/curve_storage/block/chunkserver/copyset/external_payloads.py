@@ -158,7 +158,8 @@ class ExternalPayloads:
         return any(_overlaps(each.offset, each.length, meta) for each in reservations)
 
     def _is_unwritten(self, meta: ChunkMeta) -> bool:
-        chunk = self._replica.chunks.get(meta.chunk)
+        # For a closed file, this raises an OSError instead of waiting for the disk, and the payload goes to the WAL.
+        chunk = self._replica.chunks.get(meta.chunk, wait=False)
         return chunk is None or not chunk.written_mask & mask_of(meta.offset, meta.length)
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:

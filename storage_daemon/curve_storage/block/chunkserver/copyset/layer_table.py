@@ -167,6 +167,12 @@ class LayerTable:
         blocks = mask_of(offset, length)
         return layer.file if blocks & layer.stored == blocks else NEW_LAYER
 
+    def writable_file(self, chunk: int, volume: int) -> int:
+        """Return the ID of the existing file that takes a chunk's writes, or NEW_LAYER if a write would add one."""
+        stack = self.stack(chunk, volume)
+        position = stack.writable(self._retained(stack))
+        return stack.layers[position].file if position >= 0 else NEW_LAYER
+
     def next_move(self, chunk: int) -> Move | None:
         """Return the blocks that the leader should propose next to merge or flatten a chunk, or None."""
         stack = self.stacks.get(chunk)

@@ -104,6 +104,7 @@ class CopysetSource:
     # ---- Chunks that have a file here
 
     async def _chunk_pieces(self, chunk_id: int) -> AsyncIterator[SnapshotPiece]:
+        await self._copyset.open_chunk(chunk_id)
         chunks = self._copyset.chunks
         chunk = chunks.get(chunk_id)
         name = chunk_file_name(chunk_id)

@@ -24,8 +24,10 @@ from typing import Any, Final, Protocol
 from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.block.chunkserver.copyset import checkpoint as copyset_meta
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
-from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, OpenFiles
+from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
+from curve_storage.block.chunkserver.copyset.file_opener import FileOpener
+from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.replica_files import ReplicaFiles
 from curve_storage.block.chunkserver.copyset.replicated_state import ReplicatedState
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile
@@ -47,6 +49,8 @@ _FLUSHES_PER_YIELD: Final = 16
 """How many chunk headers a checkpoint writes before it yields to the event loop."""
 _AFTER_DISCARD: Final = CheckpointPolicy(256 * MiB, 10.0)
 """The policy while discarded blocks wait for a checkpoint before they can be written without the write-ahead log."""
+_AT_ONCE: Final = CheckpointPolicy(1, 0.0)
+"""The policy while dirty files take up most of the limit of open files."""
 _REPAIR_TIMEOUT: Final = 2.0
 """Seconds for which a lagging follower waits while the leader repairs blocks that it must send."""
 
@@ -101,6 +105,8 @@ class CopysetContext:
         """The copysets with committed writes that wait in memory because the disk has no space for them."""
         self.on_deferred: Callable[[Copyset], None] = lambda _: None
         """Called whenever a copyset must keep a write in memory for lack of disk space. See `DeferredWriteDrainer`."""
+        self.on_slow_open: Callable[[int, int], None] = lambda _group, _attempt: None
+        """Called while the disk takes too long to open a chunk file. See `FileOpener`."""
         self.peers: PeerReplicas | None = None
         """The source of blocks from other replicas. It is None until the network has been set up."""
 
@@ -116,6 +122,7 @@ class Copyset(ReplicaFiles):
         self.group = group
         self.context = context
         self.state = state
+        self.prefetcher = FileOpener(chunks, state.layers, context.threads, context.on_slow_open)
         # Every request consults these tables, so they have short names.
         self.writers = state.writers
         self.allocations = state.allocations
@@ -127,7 +134,7 @@ class Copyset(ReplicaFiles):
         # The log index of the last checkpoint.
         self._durable = 0
         # Whether the next checkpoint must rewrite `meta` even if nothing has changed.
-        self._meta_corrupt = False
+        self._must_rewrite_meta = False
         self.fetches = 0
         """How often blocks were fetched from a peer, which may have applied more of the log than this replica."""
         self.confirmed_fetches = 0
@@ -181,6 +188,11 @@ class Copyset(ReplicaFiles):
 
     # ---- Queries
 
+    async def open_chunk(self, chunk_id: int) -> None:
+        """Open a chunk's file if it has one, without blocking the event loop. May raise DiskFailed."""
+        if self.chunks.is_closed(chunk_id):
+            await self.prefetcher.open((chunk_id,))
+
     def owner(self, chunk_id: int, wait: bool = True) -> int:
         """Return the ID of the volume that first wrote or cloned the chunk, or 0 if unknown.
 
@@ -209,7 +221,6 @@ class Copyset(ReplicaFiles):
         that a later entry has overwritten matches its current checksum, and needs no repair. May raise DiskFailed.
         """
         peers = self.context.peers
-        io = self.context.io
         # In two cases the checksums cannot tell which blocks are bad. An unapplied entry has not set them yet. And a
         # replay sets old checksums for blocks that already have newer data. The replay is certainly over once an entry
         # of the current term has been applied.
@@ -217,7 +228,7 @@ class Copyset(ReplicaFiles):
             return False
         bad: list[int] = []
         try:
-            await self.chunks.prefetch(chunk_id, io)
+            await self.open_chunk(chunk_id)
             chunk = self.chunks.get(chunk_id)
             bad = [block for block in blocks if chunk is not None and self.is_bad(chunk, block)]
             await asyncio.wait_for(peers.repair(self, chunk_id, bad, wait_for_peers=False), _REPAIR_TIMEOUT)
@@ -251,6 +262,8 @@ class Copyset(ReplicaFiles):
         )
 
     def checkpoint_policy(self) -> CheckpointPolicy | None:
+        if self.context.files.is_crowded and self.chunks.has_dirty:
+            return _AT_ONCE
         return _AFTER_DISCARD if self.payloads.awaits_checkpoint else None
 
     async def checkpoint(self) -> int:
@@ -269,7 +282,7 @@ class Copyset(ReplicaFiles):
             meta = self.describe()
             # A repair changes files without a log entry, so an unchanged index alone does not make a checkpoint
             # needless.
-            if meta.index == self._durable and not self.chunks.has_dirty and not self._meta_corrupt:
+            if meta.index == self._durable and not self.chunks.has_dirty and not self._must_rewrite_meta:
                 return self._durable
             # A restart from this checkpoint repeats its deferred writes, so external payloads must avoid those chunks.
             self._reserve_deferred(meta)
@@ -282,6 +295,7 @@ class Copyset(ReplicaFiles):
                 raise
             except OSError as error:
                 self.chunks.put_back_dirty(dirty)
+                self._must_rewrite_meta = True
                 if error.errno in NO_SPACE:
                     raise self.context.space.exhausted(
                         f"the checkpoint of {self.path.name} cannot be written"
@@ -295,7 +309,7 @@ class Copyset(ReplicaFiles):
     def _on_checkpoint_saved(self, meta: CopysetMeta) -> None:
         """Release what was kept only for a replay from the previous checkpoint."""
         self._durable = max(self._durable, meta.index)
-        self._meta_corrupt = False
+        self._must_rewrite_meta = False
         self.chunks.on_checkpoint()
         self.payloads.on_checkpoint(meta.index)
         # Only a file that the durable checkpoint no longer lists may be freed.
@@ -318,7 +332,7 @@ class Copyset(ReplicaFiles):
             copyset_meta.load(self.path)
             return False
         except Corruption:
-            self._meta_corrupt = True
+            self._must_rewrite_meta = True
         except OSError as error:
             raise disk_failed(error, self.path) from error
         await self.checkpoint()
@@ -356,6 +370,8 @@ class Copyset(ReplicaFiles):
         except OSError as error:
             # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
             raise data_lost(error, self.path) from error
+        if self.chunks.sync_error is not None:
+            raise data_lost(self.chunks.sync_error, self.path)
 
     # ---- Raft snapshots
 

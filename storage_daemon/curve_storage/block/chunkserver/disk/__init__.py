@@ -6,6 +6,7 @@
 - `pool_size`: how many chunk files to preallocate for a percentage of the free space.
 - `payload_write`: the synced write of a large payload that bypasses the write-ahead log.
 - `writeback`: syncs the files of a checkpoint without delaying the write-ahead log.
+- `open_limit`: how many chunk files to keep open.
 - `threads`: the threads that wait for the disk.
 - `monitor`: whether the disk is preallocating, full or failed.
 """

@@ -57,9 +57,8 @@ _BLANK_TABLE: Final = bytes(TABLE_SIZE)
 _BLANK_BITMAP: Final = bytes(_BITMAP_SIZE)
 _IS_SET: Final = b"\0" + b"\1" * 255
 """A table for `bytes.translate` that maps every byte except 0 to 1."""
-_BITS: Final = [bytes(byte >> bit & 1 for bit in range(8)) for byte in range(256)]
-"""Expands each possible byte of the bitmap to one byte per block."""
-_FULL: Final = b"\1" * BLOCKS
+_DIGITS: Final = b"0" + b"1" * 255
+"""The same, but to the characters of a binary number."""
 _FULL_BITMAP: Final = b"\xff" * _BITMAP_SIZE
 ZERO_BLOCK: Final = bytes(BLOCK_SIZE)
 _SHIFT: Final = BLOCK_SIZE.bit_length() - 1
@@ -146,7 +145,7 @@ def block_checksums(data: Buffer) -> bytes:
 class ChunkFile:
     """An open chunk file, with its header and checksum table in memory.
 
-    Use it only on the event loop, except for `handle` and `read_blocking`.
+    Use it only on the event loop, except for `open`, `handle` and `read_blocking`.
 
     Attributes:
         volume: The ID of the volume that first wrote the chunk, or 0 if unknown.
@@ -190,17 +189,18 @@ class ChunkFile:
         self.used = True
 
     @classmethod
-    def open(cls, path: Path, group: int, chunk: int, wait: bool = True) -> ChunkFile:
+    def open(cls, path: Path, group: int, chunk: int) -> ChunkFile:
         """Open a chunk file, and mark blocks for repair if its bitmap of written blocks and its checksums disagree.
 
+        This waits for the disk, and is safe in a thread.
+
         Raises:
-            BlockingIOError: `wait` is false and the header or the table is not in the page cache.
             NewerVersion: The file has a newer format.
             OSError: The file cannot be read.
         """
         self = cls(path, group, chunk)
-        if not wait and not self._read_nowait(0, bytearray(DATA_START)):
-            raise BlockingIOError
+        # Without this, the kernel would take a read at the start of a file for a sequential one, and read data ahead.
+        os.posix_fadvise(self.fd, 0, DATA_START, os.POSIX_FADV_WILLNEED)
         raw = os.pread(self.fd, DATA_START, 0)
         raw += bytes(DATA_START - len(raw))
         self._raw_table[:] = raw[HEADER_SIZE:]
@@ -233,11 +233,11 @@ class ChunkFile:
 
         The comparison is done in bulk, because random reads open many chunks in quick succession.
         """
-        entries = self._checksum_flags()
-        bits = _FULL if self._bitmap == _FULL_BITMAP else b"".join([_BITS[each] for each in bytes(self._bitmap)])
-        if bits == entries:
+        # Four zero bytes in a row are rare in a table that has a checksum for every block.
+        if self._bitmap == _FULL_BITMAP and bytes(4) not in self._raw_table:
             return []
-        return [block for block in range(BLOCKS) if bits[block] != entries[block]]
+        differing = self.written_mask ^ int(self._checksum_flags().translate(_DIGITS)[::-1], 2)
+        return [block for block in range(differing.bit_length()) if differing >> block & 1]
 
     def _set_bad(self, block: int) -> None:
         """Record a bad block in the file's format: its bit is set, but it has no checksum."""

@@ -125,7 +125,7 @@ async def prefetch_bases(copyset: Copyset, places: list[tuple[int, int]]) -> Non
     """
     for file, _ in places:
         if not is_layer(file):
-            await copyset.chunks.prefetch(file, copyset.context.io)
+            await copyset.open_chunk(file)
 
 
 def allocated_blocks(copyset: Copyset, places: list[tuple[int, int]]) -> int:

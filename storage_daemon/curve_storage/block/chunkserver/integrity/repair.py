@@ -140,6 +140,7 @@ class Repairer:
                 self._locks.pop(key, None)
 
     async def _repair_run(self, copyset: Copyset, chunk: int, first: int, count: int, wait_for_peers: bool) -> None:
+        await copyset.open_chunk(chunk)
         open_chunk = copyset.chunks.get(chunk)
         if open_chunk is None and chunk not in copyset.chunks.missing_chunks:
             # The chunk was deleted in the meantime.

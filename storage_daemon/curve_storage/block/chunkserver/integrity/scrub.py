@@ -208,6 +208,7 @@ class Scrubber:
     async def scrub_chunk(self, copyset: Copyset, chunk_id: int) -> None:
         """Verify and repair one chunk, and log what cannot be repaired. Errors are as for `scrub_copyset`."""
         was_open = copyset.chunks.is_open(chunk_id)
+        await copyset.open_chunk(chunk_id)
         chunk = copyset.chunks.get(chunk_id)
         if chunk is None:
             return
@@ -218,6 +219,7 @@ class Scrubber:
             await self._repair(copyset, chunk_id, sorted(chunk.bad))
         for first, count in spans:
             started = self._clock.monotonic()
+            await copyset.open_chunk(chunk_id)
             chunk = copyset.chunks.get(chunk_id)
             if chunk is None:
                 return

@@ -9,8 +9,8 @@ they are laid over whatever the file or the peers return. `deferred.overlay` doe
 blocks, and returns the current data and those bad blocks that no deferred write has replaced.
 
 `read_cached` and `read_into` are fast paths that never wait. They may decline any request, and the caller then uses
-`read`, which handles every case. With `wait=False`, opening a chunk raises BlockingIOError instead of waiting for the
-disk to deliver the file's header.
+`read`, which handles every case. With `wait=False`, looking up a chunk raises BlockingIOError if its file is closed,
+because opening it would wait for the disk.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
         Unavailable: The replicas that may have a good copy cannot be reached.
         DiskFailed: The read failed.
     """
-    await copyset.chunks.prefetch(chunk_id, copyset.context.io)
     for _ in range(_MAX_ATTEMPTS):
+        await copyset.open_chunk(chunk_id)
         if copyset.has_deferred_writes and chunk_id in copyset.deferred:
             overlaid, bad = await _read_deferred(copyset, chunk_id, offset, length, repairer)
             if not bad:
@@ -246,11 +246,12 @@ async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: 
     """
     data = chunk.read_cached(offset, length)
     if data is None:
-        loop = asyncio.get_running_loop()
+        threads = copyset.context.threads
         data = target = read_buffer(length)
-        await loop.run_in_executor(
-            copyset.context.io, read_blocking_into, chunk.handle, chunk.path, DATA_START + offset, target
+        reading = asyncio.get_running_loop().run_in_executor(
+            threads.reads, read_blocking_into, chunk.handle, chunk.path, DATA_START + offset, target
         )
+        await threads.track_read(reading)
         if chunk.stale:
             return None, []
     bad = chunk.find_bad_blocks(offset, data)

@@ -1,0 +1,136 @@
+"""Open a replica's chunk files in threads, before a request or a committed log entry needs them.
+
+Opening a file reads its header and checksums from the disk. On the event loop, that would stop every other copyset.
+
+All writes of a copyset can be waiting for one such read, while nothing is written to the write-ahead log, where a hung
+disk is normally noticed. A leader whose read takes too long therefore passes its leadership to another member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from curve_storage.aio.tasks import gather_all
+from curve_storage.block.chunkserver.copyset import commands, layer_commands
+from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
+from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
+from curve_storage.block.chunkserver.disk.threads import DiskThreads
+from curve_storage.consensus.api import ConsensusHost
+from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.payloads import EXTERNAL
+from curve_storage.errors import CurveError
+from curve_storage.telemetry import logs
+
+SLOW_OPEN_SECONDS: Final = 3.0
+_MAX_FILES_AHEAD: Final = 16
+"""How many files are opened for log entries at a time, unless a single entry needs more."""
+
+log: Final = logs.get("chunks")
+
+
+class FileOpener:
+    """Opens the chunk files of one replica. It implements `consensus.prefetcher.Prefetcher`.
+
+    Args:
+        on_slow: Called every SLOW_OPEN_SECONDS while files are being opened, with the Raft group and the number of
+            earlier such calls.
+    """
+
+    def __init__(
+        self, chunks: ChunkDirectory, layers: LayerTable, threads: DiskThreads, on_slow: Callable[[int, int], None]
+    ) -> None:
+        self._chunks = chunks
+        self._layers = layers
+        self._threads = threads
+        self._on_slow = on_slow
+
+    async def open(self, files: Iterable[int]) -> None:
+        """Open those of the chunk or layer files that exist and are closed. May raise DiskFailed."""
+        closed = [file for file in files if self._chunks.is_closed(file)]
+        if not closed:
+            return
+        threads = self._threads
+        timer = _SlowOpenTimer(self._chunks.group, self._on_slow)
+        try:
+            await threads.track_read(gather_all([self._chunks.prefetch(file, threads.opens) for file in closed]))
+        finally:
+            timer.cancel()
+
+    def count_ready(self, entries: Sequence[LogEntry]) -> int:
+        count = 0
+        for entry in entries:
+            if self._closed_files(entry):
+                break
+            count += 1
+        return count
+
+    def prefetch(self, entries: Sequence[LogEntry]) -> tuple[int, Coroutine[Any, Any, None]]:
+        files: set[int] = set()
+        count = 0
+        for entry in entries:
+            if len(files) >= _MAX_FILES_AHEAD:
+                break
+            files.update(self._closed_files(entry))
+            count += 1
+        return count, self.open(sorted(files))
+
+    def _closed_files(self, entry: LogEntry) -> list[int]:
+        """Return the closed files that applying an entry would open. A file that is left out only costs time."""
+        if entry.kind != COMMAND and entry.kind != EXTERNAL:
+            return []
+        header = entry.header
+        op = commands.operation(header)
+        if op == commands.WRITEV:
+            vector, extents = commands.parse_vector(header)
+            files = [self._file_for_write(chunk, vector.volume) for chunk, _seq, _offset, _length in extents]
+        elif op == commands.WRITE or op == commands.DISCARD or op == commands.INCOMPLETE_WRITE:
+            meta = commands.parse_chunk_meta(header)
+            files = [self._file_for_write(meta.chunk, meta.volume)]
+        elif op == commands.FILL:
+            volume, chunk, _offset, _length = commands.parse_fill(header)
+            files = [self._file_for_write(chunk, volume)]
+        elif op == commands.MOVE:
+            # This copies blocks between two of the files of a chunk with snapshots.
+            stack = self._layers.stacks.get(layer_commands.parse_move(header).chunk)
+            files = [] if stack is None else [layer.file for layer in stack.layers]
+        else:
+            return []
+        return [file for file in files if self._chunks.is_closed(file)]
+
+    def _file_for_write(self, chunk: int, volume: int) -> int:
+        return self._layers.writable_file(chunk, volume) if volume in self._layers.volumes else chunk
+
+
+class _SlowOpenTimer:
+    def __init__(self, group: int, on_slow: Callable[[int, int], None]) -> None:
+        self._group = group
+        self._on_slow = on_slow
+        self._handle = asyncio.get_running_loop().call_later(SLOW_OPEN_SECONDS, self._fire, 0)
+
+    def _fire(self, attempt: int) -> None:
+        self._handle = asyncio.get_running_loop().call_later(SLOW_OPEN_SECONDS, self._fire, attempt + 1)
+        self._on_slow(self._group, attempt)
+
+    def cancel(self) -> None:
+        self._handle.cancel()
+
+
+def pass_leadership_on(host: ConsensusHost, group: int, attempt: int) -> None:
+    """Start to transfer a group's leadership, if this member has it. Each attempt tries the next voter."""
+    # The replica may have been removed, or another transfer may be in progress.
+    with suppress(CurveError):
+        status = host.status(group)
+        others = [voter for voter in status.membership.voters if voter != host.member_id]
+        if status.leader != host.member_id or not others:
+            return
+        most_current_first = sorted([(-status.match.get(voter, 0), voter) for voter in others])
+        _, successor = most_current_first[attempt % len(others)]
+        host.transfer_leader(group, successor)
+        log.warning(
+            "the disk is taking too long to open a chunk file; transferring the copyset's leadership",
+            group=group,
+            hint="Check for a hung or failing disk: see dmesg",
+        )

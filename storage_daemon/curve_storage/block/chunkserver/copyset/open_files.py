@@ -1,0 +1,83 @@
+"""Limit the number of chunk files that all copysets of a chunkserver have open."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final, Protocol
+
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+
+_MAX_TRIM_SCAN: Final = 32
+"""How many open chunk files one call to `OpenFiles.trim` considers for closing."""
+
+
+class FileOwner(Protocol):
+    """The directory of the replica that a chunk file belongs to."""
+
+    def close(self, chunk: ChunkFile) -> None: ...
+    def sync_now(self, chunk: ChunkFile) -> bool: ...
+
+
+class OpenFiles:
+    """Closes chunk files that have not been used recently, using second-chance eviction.
+
+    A *dirty* file has changed since it was last synced. It must stay open until it is, because the kernel may forget a
+    failed write once a file has no descriptor. If dirty files crowd out the others:
+
+    1. At the limit, `is_crowded` asks for early checkpoints, which sync them in the background.
+    2. At a quarter above the limit, each new file syncs and closes an old one. That blocks the event loop, but running
+       out of descriptors would stop the chunkserver.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.is_crowded = False
+        self._hard_limit = limit + limit // 4 + 1
+        self._queue: OrderedDict[ChunkFile, FileOwner] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    def groups_with_bad_blocks(self) -> set[int]:
+        """Return the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""
+        return {chunk.group for chunk in self._queue if chunk.bad}
+
+    def add(self, owner: FileOwner, chunk: ChunkFile) -> None:
+        self.trim()
+        if len(self._queue) >= self._hard_limit:
+            self._close_oldest()
+        # Append after trimming, so that the chunk is not closed before the caller has used it.
+        self._queue[chunk] = owner
+
+    def remove(self, chunk: ChunkFile) -> None:
+        """Mark a chunk file as stale and forget it, so that its descriptor is closed when its last user is done.
+
+        A deleted file keeps its disk space for as long as it is open.
+        """
+        chunk.stale = True
+        self._queue.pop(chunk, None)
+
+    def trim(self) -> None:
+        """Close some idle chunk files if too many are open. This also runs after each checkpoint."""
+        scan = min(_MAX_TRIM_SCAN, len(self._queue))
+        dirty = 0
+        for _ in range(scan):
+            if len(self._queue) < self.limit:
+                break
+            oldest, owner = self._queue.popitem(last=False)
+            if oldest.dirty:
+                dirty += 1
+            if oldest.dirty or oldest.used:
+                oldest.used = False
+                self._queue[oldest] = owner
+            else:
+                owner.close(oldest)
+        self.is_crowded = 2 * dirty > scan
+
+    def _close_oldest(self) -> None:
+        oldest = next(iter(self._queue))
+        owner = self._queue[oldest]
+        if not oldest.dirty or owner.sync_now(oldest):
+            owner.close(oldest)
+        else:
+            self._queue.move_to_end(oldest)

@@ -1,0 +1,74 @@
+"""Test a cluster whose chunkservers have to open chunk files all the time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver import daemon
+from curve_storage.block.chunkserver.copyset import chunk_directory
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.mds.view.reports import DiskState
+from curve_storage.replica_server.heartbeat import sender
+from tests.simulation.cluster.scripted import CHUNKS, Script, scripted
+from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop
+
+
+def keep_few_files_open(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(daemon, "open_file_limit", lambda *_: CHUNKS // 2)
+
+
+def hang_opens_of_the_leader(script: Script, patch: pytest.MonkeyPatch) -> int:
+    """Let the leader's disk accept writes, but never open a chunk file again. Return the leader."""
+    leader = script.world.term().context.monitor.leaders[1, 1].leader
+    victim: Process = script.machine(leader).process
+    original = ProcessLoop.run_in_executor
+
+    def run_in_executor(self: ProcessLoop, executor: Any, work: Any, *arguments: Any) -> Any:
+        if self.process is victim and work is chunk_directory._open_ahead:
+            return self.create_future()
+        return original(self, executor, work, *arguments)
+
+    patch.setattr(ProcessLoop, "run_in_executor", run_in_executor)
+    return leader
+
+
+def test_no_replica_opens_a_chunk_file_on_its_event_loop() -> None:
+    in_thread = []
+    original = ChunkFile.open
+
+    def watched(path: Path, group: int, chunk: int) -> ChunkFile:
+        in_thread.append(RUNNING.process.threaded)
+        return original(path, group, chunk)
+
+    with pytest.MonkeyPatch.context() as patch:
+        keep_few_files_open(patch)
+        with scripted(3) as script:
+            patch.setattr(ChunkFile, "open", watched)
+            assert script.goes_on(4 * CHUNKS)
+    assert len(in_thread) > 4 * CHUNKS and all(in_thread)
+
+
+def test_another_member_takes_over_from_a_leader_that_cannot_open_files() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        keep_few_files_open(patch)
+        with scripted(3) as script:
+            hang_opens_of_the_leader(script, patch)
+            assert script.goes_on()
+
+
+def test_a_disk_whose_reads_hang_is_reported_as_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    keep_few_files_open(monkeypatch)
+    monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 10.0)
+    with scripted(3) as script:
+        leader = hang_opens_of_the_leader(script, monkeypatch)
+        servers = script.world.term().context.monitor.servers
+        assert script.within(30, lambda: servers[leader].beat.disk is DiskState.ERROR)
+
+
+CHECKS = {
+    "loop": test_no_replica_opens_a_chunk_file_on_its_event_loop,
+    "hang": test_another_member_takes_over_from_a_leader_that_cannot_open_files,
+}

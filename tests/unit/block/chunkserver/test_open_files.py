@@ -1,0 +1,226 @@
+"""Tests for the limit of open chunk files, and for opening and reading them without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+import resource
+import threading
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.open_limit import ProcessLimits, open_file_limit, process_limits
+from curve_storage.block.chunkserver.disk.threads import DiskThreads
+from curve_storage.clock import SystemClock
+from curve_storage.consensus.config import ConsensusConfig, LogConfig
+from curve_storage.consensus.host.raft_host import RaftHost
+from curve_storage.errors import DiskFailed
+from curve_storage.units import BLOCK_SIZE, GiB, MiB
+from curve_storage.wire.channel import ChannelPool
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Server
+from curve_storage.wire.token import Keyring
+from tests.unit.block.chunkserver.data_port_node import Node, block, call, read, vector, write
+from tests.unit.block.chunkserver.test_state_machine import apply, content
+
+
+@pytest.mark.parametrize(
+    ("configured", "limits", "expected"),
+    [
+        (None, ProcessLimits(1 << 20, 190 * GiB, None), 104_857),
+        (None, ProcessLimits(1 << 20, 190 * GiB, 304 * MiB), 4096),
+        (None, ProcessLimits(resource.RLIM_INFINITY, 190 * GiB, 304 * MiB), 4096),
+        (None, ProcessLimits(1024, 190 * GiB, None), 341),
+        (9000, ProcessLimits(1 << 20, 190 * GiB, 304 * MiB), 9000),
+        (9000, ProcessLimits(1024, 190 * GiB, None), 341),
+    ],
+)
+def test_limit_fits_into_the_descriptors_and_the_memory(
+    configured: int | None, limits: ProcessLimits, expected: int
+) -> None:
+    assert open_file_limit(configured, limits) == expected
+
+
+def test_limits_of_this_process_are_found() -> None:
+    limits = process_limits()
+    assert limits.descriptors == resource.getrlimit(resource.RLIMIT_NOFILE)[0] and limits.machine_memory > 256 * MiB
+
+
+def write_to_chunks(machine: Copyset, parts: SimpleNamespace, count: int) -> None:
+    for chunk in range(1, count + 1):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+
+
+async def test_dirty_files_ask_for_a_checkpoint_and_never_exhaust_the_descriptors(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    disk = parts.Disk(tmp_path / "data", files=24, open_limit=4)
+    machine = disk.create()
+    before = len(os.listdir("/proc/self/fd"))
+    write_to_chunks(machine, parts, 20)
+    assert len(os.listdir("/proc/self/fd")) - before <= 6
+    assert machine.checkpoint_policy().after_seconds == 0
+    await machine.checkpoint()
+    assert machine.checkpoint_policy() is None
+    restarted = disk.load()
+    assert all(content(restarted, chunk, 0, BLOCK_SIZE) == block(chunk) for chunk in range(1, 21))
+
+
+async def test_checkpoint_fails_after_an_early_sync_has_consumed_the_error(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [OSError(errno.EIO, "lost")]
+
+    def fail_once(_: int) -> None:
+        if errors:
+            raise errors.pop()
+
+    machine = parts.Disk(tmp_path / "data", files=12, open_limit=4).create()
+    monkeypatch.setattr(os, "fdatasync", fail_once)
+    write_to_chunks(machine, parts, 8)
+    assert not errors
+    with pytest.raises(DiskFailed):
+        await machine.checkpoint()
+    assert machine.durable_index() == 0
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+async def test_header_that_a_thread_has_read_is_dropped_if_the_file_changes_meanwhile(
+    is_recreated: bool, tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    machine = parts.Disk(tmp_path / "data").create()
+    write_to_chunks(machine, parts, 1)
+    await machine.checkpoint()
+    machine.chunks.close(machine.chunks.get(1))
+    with ThreadPoolExecutor(1) as thread:
+        opening = asyncio.ensure_future(machine.chunks.prefetch(1, thread))
+        await asyncio.sleep(0)
+    # The thread has finished, but the event loop does not know yet.
+    if is_recreated:
+        apply(machine, parts.delete(1, 2))
+    apply(machine, parts.write(1, 0, block(9), 3))
+    await opening
+    assert content(machine, 1, 0, BLOCK_SIZE) == block(9)
+
+
+@pytest.fixture
+async def real_node(tmp_path: Path, parts: SimpleNamespace) -> AsyncIterator[Node]:
+    """A chunkserver with a real Raft host and real threads, whose chunks 1 to 12 have one block each."""
+    host = RaftHost(
+        1,
+        tmp_path / "log",
+        Server(verifier=None),
+        ChannelPool(token=None, client="test"),
+        SimpleNamespace(address=lambda _: None),
+        clock=SystemClock(),
+        rng=random.Random(1),
+        config=ConsensusConfig(log=LogConfig(segment_size=MiB, max_size=8 * MiB)),
+    )
+    await host.start()
+    parts.FakeHost = lambda _: host
+    node = Node(tmp_path / "data", parts, 1, Keyring.generate(), files=16)
+    node.disk.around.threads = threads = DiskThreads()
+    await node.start()
+    while not node.machine.leader:
+        await asyncio.sleep(0.01)
+    channel = node.client()
+    for chunk in range(1, 13):
+        await write(node, channel, chunk, 0, block(chunk))
+    await node.machine.checkpoint()
+    yield node
+    await node.stop()
+    await host.stop()
+    threads.shutdown()
+
+
+class SlowDisk:
+    """Holds every read of a chunk file until `resume` is set. A read on the event loop is counted instead."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.resume = threading.Event()
+        self.waiting: list[int] = []
+        self.reads_on_the_loop = 0
+        self._loop_thread = threading.get_ident()
+        patch.setattr(os, "pread", self._slowly(os.pread))
+        patch.setattr(os, "preadv", self._slowly(os.preadv))
+        patch.setattr(ChunkFile, "_read_nowait", lambda *_: False)
+
+    def _slowly(self, system_call: Callable[..., Any]) -> Callable[..., Any]:
+        def slow(descriptor: int, *arguments: Any) -> Any:
+            if threading.get_ident() == self._loop_thread:
+                self.reads_on_the_loop += 1
+            else:
+                self.waiting.append(descriptor)
+                self.resume.wait(30)
+            return system_call(descriptor, *arguments)
+
+        return slow
+
+    async def until_waiting(self, count: int) -> None:
+        async with asyncio.timeout(20):
+            while len(self.waiting) < count and not self.reads_on_the_loop:
+                await asyncio.sleep(0.005)
+
+
+@pytest.mark.parametrize("knows_owners", [True, False])
+@pytest.mark.parametrize("kind", ["write", "batch", "large write", "discard", "read"])
+async def test_event_loop_keeps_serving_while_a_request_waits_for_a_closed_file(
+    kind: str, knows_owners: bool, real_node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = real_node
+    channel = node.client()
+    chunks = node.machine.chunks
+    for chunk in (1, 2):
+        node.machine.owner(chunk)
+        chunks.close(chunks.get(chunk))
+    if not knows_owners:
+        chunks._owners.clear()
+    disk = SlowDisk(monkeypatch)
+    requests = {
+        "write": lambda: write(node, channel, 1, 0, block(77)),
+        "batch": lambda: call(
+            channel, MessageType.CHUNK_WRITEV, vector(node, [(1, 0, BLOCK_SIZE), (2, 0, BLOCK_SIZE)]), block(77) * 2
+        ),
+        "large write": lambda: write(node, channel, 1, MiB, block(77) * 64),
+        "discard": lambda: call(channel, MessageType.CHUNK_DISCARD, node.meta(1, 0, BLOCK_SIZE)),
+        "read": lambda: read(node, channel, 1, 0, BLOCK_SIZE),
+    }
+    request = asyncio.ensure_future(requests[kind]())
+    try:
+        await disk.until_waiting(1)
+        # This block was never written, so its read needs no disk.
+        assert await read(node, channel, 3, MiB, BLOCK_SIZE) == bytes(BLOCK_SIZE)
+        assert not request.done()
+    finally:
+        disk.resume.set()
+    await request
+    expected = {"write": block(77), "batch": block(77), "discard": bytes(BLOCK_SIZE)}.get(kind, block(1))
+    assert await read(node, channel, 1, 0, BLOCK_SIZE) == expected
+    assert disk.reads_on_the_loop == 0
+
+
+async def test_many_reads_wait_for_the_disk_at_once_and_delay_no_checkpoint(
+    real_node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = real_node
+    channel = node.client()
+    disk = SlowDisk(monkeypatch)
+    reads = asyncio.gather(*[read(node, channel, chunk, 0, BLOCK_SIZE) for chunk in range(1, 13)])
+    try:
+        await disk.until_waiting(12)
+        await write(node, channel, 1, MiB, block(5))
+        await node.machine.checkpoint()
+        assert node.disk.around.threads.longest_read_seconds() > 0 and not reads.done()
+    finally:
+        disk.resume.set()
+    assert await reads == [block(chunk) for chunk in range(1, 13)]
+    assert node.disk.around.threads.longest_read_seconds() == 0
