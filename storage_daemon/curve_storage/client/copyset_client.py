@@ -162,6 +162,8 @@ class CopysetClient:
         self._monotonic = cluster.clock.monotonic
         self._pool: ChannelPool = cluster.channels(lambda: session.token)
         self._channels: dict[str, Channel] = {}
+        # The addresses whose channels have requests that wait for `flush`, as an ordered set.
+        self._unflushed: dict[str, None] = {}
         self._routes: dict[int, Route] = {}
         # A dict keeps the order of arrival, so that requests are redirected and failed in that order.
         self._pending: dict[PendingRequest, None] = {}
@@ -270,11 +272,18 @@ class CopysetClient:
     # ---- A single attempt, without a task
 
     def send_once(
-        self, pending: PendingRequest, kind: int, meta: bytes, payload: Sequence[Buffer], on_done: AttemptCallback
+        self,
+        pending: PendingRequest,
+        kind: int,
+        meta: bytes,
+        payload: Sequence[Buffer],
+        on_done: AttemptCallback,
+        *,
+        flush: bool,
     ) -> None:
         """Send a request once, without retries, to the member that `choose_target` selected.
 
-        `on_done` gets the outcome.
+        `on_done` gets the outcome. Unless `flush` is set, the request reaches the socket with the next call of `flush`.
 
         If the attempt fails, the caller retries the request with `call`.
         """
@@ -288,7 +297,17 @@ class CopysetClient:
         pending.sent_at = self._monotonic()
         pending.future = outcome = ReplyCallback(on_outcome)
         self._pending[pending] = None
-        self._channel(pending.address).begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome)
+        self._channel(pending.address).begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome, flush=flush)
+        if not flush:
+            self._unflushed[pending.address] = None
+
+    def flush(self) -> None:
+        """Write the requests that `send_once` has queued, with one system call for each server."""
+        addresses = self._unflushed
+        self._unflushed = {}
+        for address in addresses:
+            if (channel := self._channels.get(address)) is not None:
+                channel.flush()
 
     # ---- A request with retries
 

@@ -188,10 +188,17 @@ class Channel:
         return future
 
     def begin(
-        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, outcome: Outcome
+        self,
+        type: int,
+        meta: Buffer,
+        payload: Buffer | Sequence[Buffer],
+        *,
+        timeout: float,
+        outcome: Outcome,
+        flush: bool = True,
     ) -> None:
-        """Send a request like `call`, but write it to the socket now, and deliver the result to `outcome`."""
-        self._send(type, meta, payload, timeout, outcome, flush=True)
+        """Send a request like `call`, but deliver the result to `outcome`. With `flush`, write it to the socket now."""
+        self._send(type, meta, payload, timeout, outcome, flush)
 
     def _send(
         self, kind: int, meta: Buffer, payload: Buffer | Sequence[Buffer], timeout: float, future: Outcome, flush: bool

@@ -112,7 +112,7 @@ class BatchingDataPath(DataPath):
         if batch is None:
             batch = self._queued[key] = Batch(kind, group)
         elif len(batch.requests) >= MAX_BATCH_REQUESTS or batch.size + request.length > MAX_BATCH_BYTES:
-            self._send(batch)
+            self._send(batch, flush=True)
             batch = self._queued[key] = Batch(kind, group)
         batch.requests.append(request)
         batch.size += request.length
@@ -134,20 +134,30 @@ class BatchingDataPath(DataPath):
         self._send_scheduled = False
         batches = self._queued
         self._queued = {}
+        due: list[Batch] = []
         for key, batch in batches.items():
             if batch.kind == _WRITE and batch.size < SEND_THRESHOLD_BYTES and self._writes_in_flight.get(batch.group):
                 self._queued[key] = batch
             else:
-                self._send(batch)
+                due.append(batch)
+        self._send_together(due)
 
     def _send_waiting(self) -> None:
         """Send all queued batches now, so that they do not wait behind a slow batch whose leader may have changed."""
         batches = self._queued
         self._queued = {}
-        for batch in batches.values():
-            self._send(batch)
+        self._send_together(list(batches.values()))
 
-    def _send(self, batch: Batch) -> None:
+    def _send_together(self, batches: list[Batch]) -> None:
+        """Send batches with one system call for each chunkserver. On a large volume, each has its own copyset."""
+        if len(batches) == 1:
+            self._send(batches[0], flush=True)
+        elif batches:
+            for batch in batches:
+                self._send(batch, flush=False)
+            self.calls.flush()
+
+    def _send(self, batch: Batch, *, flush: bool) -> None:
         group = batch.group
         writes = batch.kind == _WRITE
         session = self._session
@@ -173,7 +183,7 @@ class BatchingDataPath(DataPath):
             self._writes_in_flight[group] = self._writes_in_flight.get(group, 0) + 1
         calls.send_once(
             pending, _WRITEV if writes else _READV, b"".join(parts), payload,
-            lambda reply, error: self._on_reply(batch, pending, reply, error),
+            lambda reply, error: self._on_reply(batch, pending, reply, error), flush=flush,
         )  # fmt: skip
 
     def _on_reply(

@@ -11,6 +11,7 @@ from curve_storage import errors
 from curve_storage.block.client.batching import MAX_BATCH_REQUESTS, MAX_BATCHED_LENGTH
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
+from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from tests.unit.block.client.fake_cluster import FakeCluster, Fault
 
@@ -78,6 +79,23 @@ async def test_requests_from_one_loop_iteration_are_batched(fake: FakeCluster) -
     assert await small.read(5 * CHUNK_SIZE, BLOCK) == bytes(BLOCK), "never written"
     assert all(count == 1 for count in fake.applications.values())
     assert volume._data.inflight == 0
+    await volume.close()
+
+
+async def test_batches_for_one_chunkserver_share_a_write_to_the_socket(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = await opened(fake)
+    small = Small(volume)
+    writes = [small.write(chunk * CHUNK_SIZE, b"x" * BLOCK) for chunk in range(4)]
+    with monkeypatch.context() as patch:
+        flushed = []
+        original = FrameConnection.flush
+        patch.setattr(FrameConnection, "flush", lambda self: (flushed.append(self), original(self)))
+        volume.submit()
+        flushes = len(flushed)
+    await asyncio.gather(*writes)
+    assert len({meta.group for _, _, meta in fake.seen}) > len({node for node, _, _ in fake.seen}) == flushes
     await volume.close()
 
 
