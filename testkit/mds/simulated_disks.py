@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -23,7 +24,7 @@ from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerReport
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.startup.config import EtcdConfig
-from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB
+from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB
 from testkit.mds.fake_cluster import CountingStore, NullTransport, Signer
 
 Layout = list[tuple[str, int]]
@@ -172,9 +173,11 @@ class SimulatedPool:
             pool, copysets = self.term.segments.choose(_VOLUME)
         except NoSpace:
             return False
-        (key,) = set(copysets)
-        group = self.groups[key]
-        if any(self.disks[voter].used + SEGMENT_SIZE > self.disks[voter].capacity for voter in group.voters):
+        shares = {key: chunks * CHUNK_SIZE for key, chunks in Counter(copysets).items()}
+        needed = Counter[int]()
+        for key, size in shares.items():
+            needed.update(dict.fromkeys(self.groups[key].voters, size))
+        if any(self.disks[voter].used + size > self.disks[voter].capacity for voter, size in needed.items()):
             return False
         index = self.written // SEGMENT_SIZE
         ids = pack_ids([copyset for _, copyset in copysets])
@@ -184,10 +187,12 @@ class SimulatedPool:
             )
         )
         self.written += SEGMENT_SIZE
-        group.size += SEGMENT_SIZE
-        for holder in group.holders:
-            self.disks[holder].used += SEGMENT_SIZE
-        self.disks[group.leader].changed.add(key)
+        for key, size in shares.items():
+            group = self.groups[key]
+            group.size += size
+            for holder in group.holders:
+                self.disks[holder].used += size
+            self.disks[group.leader].changed.add(key)
         return True
 
     async def _send_heartbeat(self, disk: Disk) -> None:

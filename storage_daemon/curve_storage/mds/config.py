@@ -109,13 +109,14 @@ class MdsConfig(ConfigModel):
         description="Average number of copysets per chunkserver. A pool gets more copysets as chunkservers are added, "
         "unless it was created with a fixed number",
     )
-    copysets_per_segment: int = Field(
-        default=1,
+    copysets_per_segment: int | None = Field(
+        default=None,
         ge=1,
         le=CHUNKS_PER_SEGMENT,
         description="Number of copysets over which each 1 GiB of a volume is spread. More copysets spread a small, "
         "busy volume over more disks, but each write costs more, because only writes to the same copyset share "
-        "log records",
+        "log records. By default it is 4, but 2 or 1 in a pool with fewer chunkservers than these copysets have "
+        "replicas, and 1 in a local pool",
     )
     feature_level_delay: float = Field(
         default=86400.0,

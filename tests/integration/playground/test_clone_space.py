@@ -79,7 +79,8 @@ class Claims:
 
 @asynccontextmanager
 async def cluster(directory: Path, **options: Any) -> AsyncIterator[Claims]:
-    playground = Playground(directory / "playground", print)
+    # With one copyset for each segment, an image of 1 GiB is on three disks however large the pool is.
+    playground = Playground(directory / "playground", print, {"CURVE_COPYSETS_PER_SEGMENT": "1"})
     try:
         await playground.up(PlaygroundOptions(sparse=True, volumehost=False, **options), timeout=UP_TIMEOUT)
         site = Site(playground, directory)

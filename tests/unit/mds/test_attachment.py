@@ -288,6 +288,18 @@ async def test_segment_spans_configured_number_of_copysets(cluster: Cluster, wid
     assert len(set.union(*copysets)) == min(3 * width, len(cluster.groups)), "on others, while there are any"
 
 
+@pytest.mark.parametrize(("disks", "replicas", "width"), [(3, 3, 1), (6, 3, 2), (12, 3, 4), (18, 3, 4), (6, 1, 1)])
+async def test_segment_spans_more_copysets_by_default_if_the_pool_has_disks_for_them(
+    cluster: Cluster, disks: int, replicas: int, width: int
+) -> None:
+    cluster.config = cluster.config.model_copy(update={"copysets_per_segment": None})
+    await cluster.lead()
+    await cluster.with_pool(disks, copysets=2 * disks, replicas=replicas)
+    await cluster.term.namespace.create_volume("/a", GiB)
+    segment = await allocate(cluster, await open_(cluster, "/a"), 0)
+    assert len({copyset for _, copyset in segment.chunks()}) == width
+
+
 async def test_chunk_ids_stay_unique_across_leader_changes(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", 20 * GiB)
     opened = await open_(pooled, "/a")

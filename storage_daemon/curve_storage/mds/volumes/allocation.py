@@ -14,6 +14,20 @@ from typing import NamedTuple
 
 from curve_storage.mds.state.tables import CopysetKey
 
+_DEFAULT_WIDTHS = (4, 2)
+"""These divide the number of chunks in a segment, so that the list of their copysets repeats and packs well."""
+
+
+def default_width(*, chunkservers: int, replicas: int) -> int:
+    """Return over how many copysets to spread a segment, in a pool with these numbers of chunkservers and replicas.
+
+    Only writes to the same copyset share log records, so a further copyset is used only if the pool has further
+    chunkservers for it. With a single replica, spreading would also expose a small volume to the loss of more disks.
+    """
+    if replicas == 1:
+        return 1
+    return next((width for width in _DEFAULT_WIDTHS if width * replicas <= chunkservers), 1)
+
 
 class SegmentAllocator:
     """Chooses the copysets for new segments by weighted fair queueing, so that those with more room get more data.

@@ -19,7 +19,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights
+from curve_storage.mds.volumes.allocation import Room, SegmentAllocator, copyset_weights, default_width
 from curve_storage.mds.volumes.attachment import Attachments, check_node
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
@@ -199,9 +199,10 @@ class Segments:
             if len(all_copysets) <= MAX_SAMPLED_COPYSETS
             else self._context.rng.sample(all_copysets, MAX_SAMPLED_COPYSETS)
         )
-        weights, full = self._weigh(sample, now)
+        width = self._width(pool, sample)
+        weights, full = self._weigh(sample, width, now)
         if not weights and len(sample) < len(all_copysets):
-            weights, full = self._weigh(all_copysets, now)
+            weights, full = self._weigh(all_copysets, width, now)
         if not weights:
             if full:
                 raise NoSpace(
@@ -216,11 +217,16 @@ class Segments:
                 todo="Start the chunkservers that `curve status` reports as down",
             )
         # The chunks are striped over `width` copysets, round robin.
-        width = self._context.config.copysets_per_segment
         chosen = self._allocator.choose(weights, width)
         return pool, [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
 
-    def _weigh(self, keys: list[CopysetKey], now: float) -> tuple[dict[CopysetKey, float], int]:
+    def _width(self, pool: PoolRecord, sample: list[CopysetKey]) -> int:
+        """Return the number of copysets for a new segment, given a sample of the pool's copysets."""
+        chunkservers = {member for key in sample for member in self._context.tables.copysets[key].members}
+        configured = self._context.config.copysets_per_segment
+        return configured or default_width(chunkservers=len(chunkservers), replicas=pool.replicas)
+
+    def _weigh(self, keys: list[CopysetKey], width: int, now: float) -> tuple[dict[CopysetKey, float], int]:
         """Return the weights of the copysets that can take chunks, and the number excluded because of a full disk.
 
         Copysets with a failed member are used only while they are the majority. If they were always excluded, the first
@@ -249,7 +255,7 @@ class Segments:
                     rooms[member] = self._room(member)
             group = intact if len(healthy) == len(disks) else degraded
             group[key] = [rooms[member] for member in healthy]
-        size = SEGMENT_SIZE // self._context.config.copysets_per_segment
+        size = SEGMENT_SIZE // width
         return copyset_weights(intact if len(intact) >= len(degraded) else intact | degraded, size), full
 
     def _disk(self, chunkserver: int, now: float) -> DiskState:
