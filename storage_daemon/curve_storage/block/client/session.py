@@ -161,11 +161,16 @@ class VolumeSession:
             timeout=timeout,
             wait_for_ready=wait_for_ready,
         )
-        # A token contains its expiry time, so each renewal brings a different one.
-        if reply.token and reply.token != self.token:
-            # Open connections send the new token with their next request.
-            self.token = reply.token
-            self._update_volume(reply.volume)
+        # Open connections send the new token with their next request.
+        self.token = reply.token or self.token
+        self._update_volume(reply.volume)
+
+    async def refresh(self) -> None:
+        """Fetch the volume's size and throttle limits, including every change that was made before this call."""
+        if self._reopening is not None and not self._reopening.done():
+            # The MDS may have answered the renewal in progress before the change, so another one must follow it.
+            await self.renew_or_reopen(self.generation)
+        await self.renew_or_reopen(self.generation)
 
     async def renew_or_reopen(
         self, generation: int, timeout: float = RENEW_TIMEOUT, *, wait_for_ready: bool = True

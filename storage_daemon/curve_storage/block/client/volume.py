@@ -339,7 +339,7 @@ class BlockVolume:
 
     async def refresh(self) -> int:
         """Fetch the current size and throttle limits from the MDS, and return the size in bytes."""
-        await self._session.renew_or_reopen(self._session.generation)
+        await self._session.refresh()
         return self.size
 
     async def close(self, grace: float = CLOSE_GRACE) -> None:

@@ -217,3 +217,37 @@ async def test_every_attempt_to_open_is_numbered() -> None:
     assert [attempt for _, attempt in seen] == [1, 2, 3, 1]
     assert {opener for opener, _ in others} == {first[0]} and first[0], "one opener"
     assert last[0] not in (first[0], 0), "another user of the volume"
+
+
+class GrowingVolumeMds:
+    """An MDS whose replies take a second to arrive, and always have the same token."""
+
+    def __init__(self) -> None:
+        self.namespace = self
+        self.size = 1
+
+    async def RefreshSession(self, request: object, **options: object) -> mds_pb2.RefreshSessionReply:
+        reply = mds_pb2.RefreshSessionReply(volume=mds_pb2.Volume(size=self.size), token=b"token")
+        await asyncio.sleep(1)
+        return reply
+
+
+@pytest.mark.virtual_time
+async def test_renewal_adopts_the_size_even_if_the_token_is_unchanged() -> None:
+    mds = GrowingVolumeMds()
+    session = VolumeSession(mds, path="/v", volume_id=7, epoch=1, read_only=False)  # type: ignore[arg-type]
+    for mds.size in (1, 2):
+        await session.renew()
+        assert session.volume.size == mds.size
+
+
+@pytest.mark.virtual_time
+async def test_refresh_does_not_rely_on_a_renewal_that_began_before_the_expansion() -> None:
+    mds = GrowingVolumeMds()
+    session = VolumeSession(mds, path="/v", volume_id=7, epoch=1, read_only=False)  # type: ignore[arg-type]
+    renewal = asyncio.create_task(session.renew_or_reopen(session.generation))
+    await asyncio.sleep(0.5)
+    mds.size = 2
+    await session.refresh()
+    assert session.volume.size == 2
+    await renewal
