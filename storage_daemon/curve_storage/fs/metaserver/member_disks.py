@@ -6,13 +6,13 @@ rest of the copyset continues without it.
 
 Each metaserver describes its disk in the *notice*, a number that all its Raft messages carry:
 
-    Disk                                    Notice           Effect on the leader
-    a boot disk that lacks headroom         LACKS_HEADROOM   It acts as if its own disk were full.
-    any other boot disk that is not full    2 * pressure     It acts as if its own disk had that pressure.
-    any other disk                          0                None.
+    Disk                   Notice           Effect on the leader
+    a full boot disk       BOOT_DISK_FULL   It acts as if its own disk were full.
+    any other boot disk    2 * pressure     It acts as if its own disk had that pressure.
+    any other disk         0                None.
 
-A boot disk *lacks headroom* if more metadata would bring the kubelet close to evicting pods. A disk is *full* if its
-free space is below a reserve. Its *pressure* is 0 until it is nearly full, and rises to 100 as the rest is used.
+A boot disk is *full* if its free space is below a reserve, or if more metadata would bring the kubelet close to
+evicting pods. Its *pressure* is 0 until it is nearly full, and rises to 100 as the rest is used.
 """
 
 from __future__ import annotations
@@ -22,17 +22,15 @@ from typing import Final
 from curve_storage.consensus.api import ConsensusHost
 from curve_storage.fs.metaserver.replica_store import MetaStore
 
-LACKS_HEADROOM: Final = 1
+BOOT_DISK_FULL: Final = 1
 """The only odd notice."""
 
 
 def notice_of(store: MetaStore) -> int:
     """Return the notice that describes this metaserver's disk."""
-    if store.lacks_headroom:
-        return LACKS_HEADROOM
-    if store.is_node_disk and not store.full:
-        return 2 * store.pressure
-    return 0
+    if not store.is_node_disk:
+        return 0
+    return BOOT_DISK_FULL if store.full else 2 * store.pressure
 
 
 class MemberDisks:
@@ -43,8 +41,8 @@ class MemberDisks:
         self._store = store
 
     def is_full(self, group: int) -> bool:
-        """Return whether this metaserver's disk is full, or that of another member lacks headroom."""
-        return self._store.full or LACKS_HEADROOM in self._notices(group)
+        """Return whether this metaserver's disk, or the boot disk of another member, is full."""
+        return self._store.full or BOOT_DISK_FULL in self._notices(group)
 
     def pressure(self, group: int) -> int:
         """Return the highest pressure among the members, from 0 to 100."""

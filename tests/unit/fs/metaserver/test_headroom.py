@@ -96,6 +96,18 @@ def test_leader_refuses_growth_for_a_member_without_headroom(tmp_path: Path, mon
     assert leader._disks.is_nearly_full(1) and not leader._disks.is_full(1) and not leader._disks.is_nearly_full(2)
 
 
+def test_leader_refuses_growth_for_a_boot_disk_below_its_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Other programs have filled the disk, so the database has not used up its allowance."""
+    follower = store_on(tmp_path, monkeypatch, 0, 0.5)
+    assert follower.full and not follower.lacks_headroom
+    status = SimpleNamespace(membership=SimpleNamespace(members=(1, 2, 3)))
+    host: Any = SimpleNamespace(notices={2: member_disks.notice_of(follower)}, status=lambda _: status)
+    assert member_disks.MemberDisks(host, store_on(tmp_path, monkeypatch, 40, 0.5)).is_full(1)
+    assert not member_disks.notice_of(store_on(tmp_path, monkeypatch, 0, 0.5, own=False))
+
+
 @pytest.mark.parametrize(("free", "used", "expected"), [(16, 80, 0), (8, 72, 42), (1, 80, 100)])
 def test_own_disk_of_a_metaserver_is_nearly_full_at_85_percent_and_does_not_limit_other_leaders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, used: int, expected: int
