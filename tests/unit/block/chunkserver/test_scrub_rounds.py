@@ -13,7 +13,7 @@ from curve_storage.block.chunkserver.integrity import scrub
 from curve_storage.block.chunkserver.integrity.repair import Repairer
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Membership
-from curve_storage.errors import Unavailable
+from curve_storage.errors import NewerVersion, Unavailable
 from curve_storage.units import BLOCK_SIZE
 
 COPYSETS = 50
@@ -65,6 +65,43 @@ async def test_scrubber_drops_state_of_removed_copysets() -> None:
 
     await rounds(copysets, 2, after)
     assert known[0] > 3000 and known[1] <= 11
+
+
+@pytest.mark.parametrize("error", [NewerVersion("a newer chunk file"), OSError("fadvise"), ValueError("a bug")])
+@pytest.mark.parametrize("failing", [scrub.META, 1])
+async def test_lasting_error_does_not_keep_later_chunks_and_copysets_from_being_scrubbed(
+    error: Exception, failing: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunks = SimpleNamespace(missing_chunks=set(), with_bad_blocks=list, with_files=lambda: [1, 2])
+    copysets: Any = SimpleNamespace(
+        by_group={group: SimpleNamespace(group=group, chunks=chunks) for group in (1, 2)}, groups_with_bad_blocks=set
+    )
+    unused: Any = None
+    clock = ManualClock()
+    scrubber = scrub.Scrubber(copysets, Repairer(1, unused), unused, ScrubConfig(interval=1009.0), clock)
+    broken = {(1, failing)}
+    scrubbed: set[tuple[int, int]] = set()
+    completed: list[float] = []
+
+    async def check(copyset: Any, chunk: int = scrub.META) -> None:
+        if (copyset.group, chunk) in broken:
+            raise error
+        scrubbed.add((copyset.group, chunk))
+
+    monkeypatch.setattr(scrubber, "scrub_chunk", check)
+    monkeypatch.setattr(scrubber, "_scrub_meta", check)
+    monkeypatch.setattr(scrub, "_completed", SimpleNamespace(set=completed.append))
+    everything = {(group, chunk) for group in (1, 2) for chunk in (scrub.META, 1, 2)}
+    clock.advance(1009)
+    with pytest.raises(type(error)):
+        await scrubber.scrub_due()
+    assert scrubbed == everything - broken
+    await scrubber.scrub_due()
+    assert not completed, "the scrub is not complete while a chunk is unverified"
+    broken.clear()
+    clock.advance(1)
+    await scrubber.scrub_due()
+    assert scrubbed == everything and completed
 
 
 @pytest.mark.parametrize("made_anew", [False, True])

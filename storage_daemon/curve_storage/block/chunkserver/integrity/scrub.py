@@ -89,15 +89,21 @@ class Scrubber:
         self._started = self._slot(min(_RESTART_LOOKBACK, config.interval / 20))
         self._verified_slot: dict[int, int] = {}
         """For each Raft group, the last time slot whose chunks have been verified."""
-        self._unsaved: set[int] = set()
-        """The Raft groups whose corrupt `meta` file could not be rewritten for lack of space."""
+        self._unfinished: dict[int, set[int]] = {}
+        """For each Raft group, the chunks (or META) whose check has failed. They are tried again in every time slot."""
+        self._error: Exception | None = None
+        """The first error that the current round has passed over."""
 
     async def run(self) -> None:
         """Verify stored chunks against their checksums on schedule and repair any damage, until cancelled."""
         await repeat("scrub", self.scrub_due, interval=_POLL_INTERVAL, aligned=True, log=log)
 
     async def scrub_due(self) -> None:
-        """Scrub the copysets that have chunks whose time has come, or that are known to have damage."""
+        """Scrub the copysets that have chunks whose time has come, or that are known to have damage.
+
+        An error with one chunk does not keep the others from being scrubbed. It is raised at the end of the round.
+        """
+        self._error = None
         try:
             slot = self._slot()
             if self._config.enabled and self._due(_IDENTITY_GROUP, [META], slot):
@@ -112,12 +118,14 @@ class Scrubber:
                 except Unavailable:
                     # The replica was removed in the meantime.
                     continue
-            if self._config.enabled:
+            if self._config.enabled and not self._unfinished:
                 _completed.set(self._clock.wall())
         except DiskFailed as error:
             # This stops the server, which must not acknowledge writes on a disk that has failed.
             self._disk.failed(error)
         self._prune_state()
+        if self._error is not None:
+            raise self._error
 
     def _is_up_to_date(self, copyset: Copyset, slot: int) -> bool:
         """Return whether a copyset has no missing chunks, and no chunks that may have become due in `slot`."""
@@ -130,7 +138,7 @@ class Scrubber:
         alive = {_IDENTITY_GROUP, *self._copysets.by_group}
         for group in self._verified_slot.keys() - alive:
             del self._verified_slot[group]
-        self._unsaved &= alive
+        self._unfinished = {group: chunks for group, chunks in self._unfinished.items() if group in alive}
         unrepairable = self._repairer.unrepairable
         for group in [each for each, chunks in unrepairable.items() if each not in alive or not chunks]:
             del unrepairable[group]
@@ -158,13 +166,27 @@ class Scrubber:
         slot = self._slot()
         if not self._config.enabled or self._verified_slot.get(copyset.group) == slot:
             return
-        if copyset.group in self._unsaved or self._due(copyset.group, [META], slot):
-            await self._scrub_meta(copyset)
-        for chunk in self._due(copyset.group, copyset.chunks.with_files(), slot):
-            await self.scrub_chunk(copyset, chunk)
+        due = self._due(copyset.group, [META, *copyset.chunks.with_files()], slot)
+        for chunk in sorted(self._unfinished.pop(copyset.group, set()).union(due)):
+            if not await self._try_to_scrub(copyset, chunk):
+                self._unfinished.setdefault(copyset.group, set()).add(chunk)
         self._verified_slot[copyset.group] = slot
         # Yield to the event loop, because a disk has many chunks to check.
         await asyncio.sleep(0)
+
+    async def _try_to_scrub(self, copyset: Copyset, chunk_id: int) -> bool:
+        """Scrub a chunk or META, and return whether that succeeded. Errors are as for `scrub_copyset`."""
+        try:
+            await (self._scrub_meta(copyset) if chunk_id == META else self.scrub_chunk(copyset, chunk_id))
+        except StoreReadOnly:
+            # There is no space to rewrite a corrupt `meta` file.
+            return False
+        except (DiskFailed, Unavailable):
+            raise
+        except Exception as error:
+            self._error = self._error or error
+            return False
+        return True
 
     async def _repair_known_damage(self, copyset: Copyset) -> None:
         now = self._clock.monotonic()
@@ -180,8 +202,8 @@ class Scrubber:
             # A repair that fails again sets `is_confirmed`. If none does, the blocks were overwritten or deleted.
             if chunk_id in damaged:
                 damaged[chunk_id].is_confirmed = False
-            await self.scrub_chunk(copyset, chunk_id)
-            if chunk_id in damaged and not damaged[chunk_id].is_confirmed:
+            is_scrubbed = await self._try_to_scrub(copyset, chunk_id)
+            if is_scrubbed and chunk_id in damaged and not damaged[chunk_id].is_confirmed:
                 del damaged[chunk_id]
 
     def _slot(self, ago: float = 0.0) -> int:
@@ -263,16 +285,12 @@ class Scrubber:
             )  # fmt: skip
 
     async def _scrub_meta(self, copyset: Copyset) -> None:
-        self._unsaved.discard(copyset.group)
-        try:
-            if await copyset.repair_meta():
-                _corruption_found.inc()
-                log.error(
-                    "found a corrupt checkpoint file of a replica and rewrote it",
-                    group=copyset.group, path=str(copyset.path), hint=_CORRUPTION_HINT,
-                )  # fmt: skip
-        except StoreReadOnly:
-            self._unsaved.add(copyset.group)
+        if await copyset.repair_meta():
+            _corruption_found.inc()
+            log.error(
+                "found a corrupt checkpoint file of a replica and rewrote it",
+                group=copyset.group, path=str(copyset.path), hint=_CORRUPTION_HINT,
+            )  # fmt: skip
 
     async def _repair(self, copyset: Copyset, chunk: int, blocks: list[int]) -> None:
         _corruption_found.inc(len(blocks))
