@@ -241,6 +241,10 @@ class ConsensusHost(Protocol):
         """Return the IDs of the groups in the WAL: those that were created and have not been removed."""
         ...
 
+    def may_have_lost_groups(self) -> bool:
+        """Return whether the WAL has lost its newest segment, and with it any group that was created there."""
+        ...
+
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
         """Start the local replica of a Raft group, creating it with `membership` if the WAL has no record of it.
 

@@ -17,7 +17,8 @@ Data written by a newer version is not damage. It is left untouched, and its rep
 A replica has two parts. Its directory holds the *state machine*, which is its data as of a checkpoint. Its Raft votes
 and entries are in the write-ahead log that all groups of the disk share, and that the Raft *host* manages. A replica is
 created in its directory first and in the log second, and is removed from the log first. A directory without a record in
-the log is therefore either an interrupted creation, if it has applied no entry, or else unusable.
+the log is therefore an interrupted creation if it has applied no entry and the log has not lost its end. Otherwise it
+is unusable.
 """
 
 from __future__ import annotations
@@ -149,9 +150,9 @@ class Copysets(Generic[MachineT]):
                 host.add_group(group, UnreadableStateMachine(error))
                 continue
             host.add_group(group, machine)
-        await self._check_unknown_directories(known)
+        await self._check_unknown_directories(known, host)
 
-    async def _check_unknown_directories(self, known: set[int]) -> None:
+    async def _check_unknown_directories(self, known: set[int], host: ConsensusHost) -> None:
         """Delete, ignore or mark as damaged each directory whose group is not among those that the log knows."""
         for directory in sorted(self.root.iterdir()):
             group = _group_of(directory)
@@ -179,8 +180,8 @@ class Copysets(Generic[MachineT]):
                 )
                 self.newer.add(group)
                 continue
-            # The replica has applied entries, but its votes and its log are gone, so it must not serve again.
-            if index:
+            # The replica has or may have taken part in its group, but its votes and its log are gone.
+            if index or host.may_have_lost_groups():
                 await self._mark_damaged(group, "the write-ahead log has no record of this replica", None)
             else:
                 # Creating this replica was interrupted before it was recorded in the write-ahead log.

@@ -143,6 +143,9 @@ class Member:
     def known_groups(self) -> list[int]:
         return sorted(self.log.groups)
 
+    def may_have_lost_groups(self) -> bool:
+        return self.log.is_end_lost
+
     def add_group(self, group: int, machine: Any, membership: Membership | None = None) -> None:
         found = self.engine.add_group(group, Watched(machine, self), membership, self.now)  # type: ignore[arg-type]
         if found.raft is None:

@@ -357,6 +357,26 @@ def test_wal_recovers_from_a_crash_at_every_write_including_torn_writes() -> Non
     assert sum(sweep(seed, 25) for seed in (2, 5, 6)) >= 1500
 
 
+def test_loss_of_the_newest_segment_is_noticed_after_a_crash_at_any_write() -> None:
+    checked = 0
+    for number, (files, *_) in enumerate(Workload(2, 25).points):
+        rng = random.Random(number)
+        for file in files.values():
+            tear(file, rng)
+        segments = recover(files, rng).segments
+        if len(segments) < 2:
+            continue
+        disk = SimDisk()
+        disk.files = {name: file for name, file in files.items() if file is not segments[-1].file}
+        for file in disk.files.values():
+            lose(file, rng)
+        log = SharedLog(disk, CONFIG_)
+        log.open()
+        assert log.damage and all(state.corrupt for state in log.groups.values()), f"operation {number}"
+        checked += 1
+    assert checked >= 20
+
+
 def test_segment_freed_by_a_killed_process_stays_free_after_power_loss() -> None:
     """The next process sees the segment as free in the page cache, but that is not yet durable."""
     disk = SimDisk()

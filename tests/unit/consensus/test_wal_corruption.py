@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import random
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from curve_storage.consensus.entry import COMMAND, CONFIG, HardState, LogEntry, pack_membership
 from curve_storage.consensus.wal import record as log_record
-from curve_storage.consensus.wal.record import HEADER_SIZE, RecordHeader, unpack_header
+from curve_storage.consensus.wal.record import HEADER_SIZE, RecordHeader, is_seal, unpack_header
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import Corruption
-from tests.unit.consensus.log_harness import MEMBERS, commit, opened
+from tests.unit.consensus.log_harness import MEMBERS, commit, opened, put
 
 GROUPS = (5, 6, 7)
 NAMES = {
@@ -149,10 +150,10 @@ def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrup
                 before = file.read_bytes()
                 stream.seek(offset + place)
                 stream.write(bytes([before[offset + place] ^ bit]))
-            mark = (file, offset, record) == last
+            mark = (file, offset, record) == last or is_seal(record)
             outcome = check(work, good, f"{kind} at {file.name} {offset}, byte {place}", named=not mark)
             if "condemned" in outcome:
-                assert not mark, "the end mark holds no data, so its corruption must not affect any group"
+                assert not mark, "end marks and seals hold no data, so their corruption must not affect any group"
                 condemned[kind] = condemned.get(kind, 0) + 1
             flips += 1
             file.write_bytes(before)
@@ -230,6 +231,82 @@ def test_zeroed_first_page_of_the_newest_segment_marks_groups_corrupt(original: 
     data = newest.read_bytes()
     newest.write_bytes(bytes(4096) + data[4096:])
     assert "condemned" in check(work, good, "the first page", named=True)
+
+
+def write_segments(path: Path, count: int) -> list[Path]:
+    """Fill a WAL with entries of group 5 until it has `count` segments, vote in the last, and return their files."""
+    log = opened(path)
+    for group in (5, 6):
+        log.create_group(group, MEMBERS)
+    while len(log.segments) < count:
+        put(log, 5, 1)
+    log.save(log.groups[6], HardState(4, 2), [], None)
+    commit(log)
+    log.close()
+    return [path / segment.file.name for segment in log.segments]
+
+
+LOSSES: dict[str, Callable[[Path], object]] = {
+    "deleted": Path.unlink,
+    "zeroed": lambda file: file.write_bytes(bytes(file.stat().st_size)),
+    "overwritten": lambda file: file.write_bytes(random.Random(1).randbytes(file.stat().st_size)),
+}
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+@pytest.mark.parametrize("loss", LOSSES)
+def test_loss_of_the_newest_segments_marks_groups_corrupt(tmp_path: Path, loss: str, lost: int) -> None:
+    for file in write_segments(tmp_path, 4)[-lost:]:
+        LOSSES[loss](file)
+    # The first start ends before it has written anything.
+    opened(tmp_path).close()
+    log = opened(tmp_path)
+    assert log.groups[5].corrupt and log.groups[6].corrupt and "missing" in log.damage[0] and log.is_end_lost
+    # Group 5 is rebuilt. That must not remove the evidence against group 6.
+    log.remove_group(5)
+    commit(log)
+    log.create_group(5, MEMBERS)
+    put(log, 5, 3)
+    log.close()
+    log = opened(tmp_path)
+    assert log.groups[6].corrupt and not log.groups[5].corrupt and log.groups[5].last_index == 3
+    log.close()
+
+
+def test_recovery_writes_the_seal_that_a_crash_has_prevented(tmp_path: Path) -> None:
+    _, newest = write_segments(tmp_path, 2)
+    ((file, offset, _),) = (found for found in records(tmp_path) if is_seal(found[2]))
+    data = file.read_bytes()
+    file.write_bytes(data[:offset] + bytes(len(data) - offset))
+    log = opened(tmp_path)
+    assert not log.damage
+    log.close()
+    newest.unlink()
+    log = opened(tmp_path)
+    assert log.groups[6].corrupt
+    log.close()
+
+
+@pytest.mark.parametrize("ends_earlier", [True, False])
+def test_missing_segment_affects_only_the_groups_that_had_records_in_it(tmp_path: Path, ends_earlier: bool) -> None:
+    """The missing segment ends at another offset than the one before it."""
+    log = opened(tmp_path)
+    for group in (5, 6):
+        log.create_group(group, MEMBERS)
+    # Group 6 fills the first segment, and group 5 the second, which it starts with an entry too large for the first.
+    put(log, 6, 26 if ends_earlier else 16)
+    put(log, 5, 1, size=16300)
+    while len(log.segments) < 3:
+        put(log, 5, 1, size=16300 if ends_earlier else 1000)
+    first, second, _ = log.segments
+    assert 5 not in first.last_index_of and (second.tail < first.tail) == ends_earlier
+    good = promise(log, 6)
+    log.close()
+    (tmp_path / second.file.name).unlink()
+    log = opened(tmp_path)
+    assert log.groups[5].corrupt and not log.groups[6].corrupt and promise(log, 6) == good
+    assert log.damage == ["segments 2…2 are missing"]
+    log.close()
 
 
 def test_bit_flip_in_a_free_segment_affects_no_group(tmp_path: Path) -> None:

@@ -27,7 +27,11 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/block/chunkserver/disk/file_pool.py": {"Preallocated chunk file"},
     "curve_storage/block/chunkserver/disk/free_files.py": {"Preallocated chunk file"},
     "curve_storage/replica_server/snapshot_install.py": {"Replica that is being received"},
-    "curve_storage/consensus/wal/disk.py": {"WAL record, hard state and segment header", "Free WAL segment"},
+    "curve_storage/consensus/wal/disk.py": {
+        "WAL record, hard state and segment header",
+        "Newest WAL segment",
+        "Free WAL segment",
+    },
     "curve_storage/consensus/host/incarnation.py": {"`incarnation`"},
     "curve_storage/coordination/fenced_store.py": {"MDS record in etcd"},
     "curve_storage/volumehost/state.py": {"`state.json` of a volume"},

@@ -391,6 +391,9 @@ class RaftHost:
     def known_groups(self) -> list[int]:
         return sorted(self.engine.log.groups)
 
+    def may_have_lost_groups(self) -> bool:
+        return self.engine.log.is_end_lost
+
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
         replica = self.engine.add_group(group, machine, membership, self._monotonic())
         if replica.raft is None:

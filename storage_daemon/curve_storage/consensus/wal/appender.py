@@ -35,6 +35,7 @@ from curve_storage.consensus.wal.record import (
     SEGMENT,
     STATE,
     pack_header,
+    pack_seal,
     record_length,
 )
 from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, WalSegment
@@ -138,6 +139,8 @@ class LogAppender:
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
         self._config = config
         self._salt = salt
+        self._usable_size = config.segment_size - HEADER_SIZE
+        """The bytes of a segment that records may fill. The rest is kept for its seal."""
         self.pool = SegmentPool(disk, config)
         self.groups: dict[int, GroupLog] = {}
         self.segments: list[WalSegment] = []
@@ -146,6 +149,8 @@ class LogAppender:
         # The buffers of the batch's open part, which `_batch.parts` shares. It is empty if no part is open.
         self._buffers: list[Buffer] = []
         self._current: WalSegment
+        # The previous segment, while the open part is the one that starts the current segment.
+        self._unsealed: WalSegment | None = None
 
     def _append_record(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
         """Append a group's WAL record other than a log entry, such as a vote. Returns False if the WAL is full."""
@@ -175,7 +180,7 @@ class LogAppender:
 
         Returns False if a new segment is needed and no preallocated file is ready.
         """
-        size = self._config.segment_size
+        size = self._usable_size
         # The additional HEADER_SIZE is for the BATCH record that may have to precede the record.
         if self._current.tail + length + HEADER_SIZE > size and not self._start_segment():
             return False
@@ -205,6 +210,7 @@ class LogAppender:
             sequence = self._current.sequence + 1
             end = self._current.tail
             self._close_part()
+            self._unsealed = self._current
         segment = self._current = WalSegment(sequence, self._salt(), file)
         self.segments.append(segment)
         self._files[sequence] = file
@@ -222,6 +228,18 @@ class LogAppender:
             if padded and pad:
                 self._buffers.append(ZERO_PAGE[:pad])
             self._buffers = []
+            self._seal_previous_segment()
+
+    def _seal_previous_segment(self) -> None:
+        """If the last part has started a segment, add a part that records this at the end of the previous segment.
+
+        Recovery could otherwise not tell a lost newest segment from one that was never started. The order of the parts
+        makes the seal durable after the start of the new segment, and before anything in it is acknowledged.
+        """
+        previous = self._unsealed
+        if previous is not None:
+            self._unsealed = None
+            self._batch.parts.append((previous.file, previous.tail, [pack_seal(previous.sequence, previous.salt)]))
 
     def _encode_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:
         """Add the record of a log entry, `length` bytes long, to the open part. The space must be reserved."""

@@ -11,7 +11,8 @@ The record types use the fields as follows:
 
 - SEGMENT starts a segment. `index` is the end offset of the previous segment, and `term` is the number of STATE records
   that follow.
-- BATCH starts a write. It proves that everything before it was durable.
+- BATCH starts a write. It proves that everything before it was durable. If `index` is not 0, the record is the
+  segment's *seal*: it follows the last record, and proves that the start of the segment `index` was durable too.
 - STATE holds a msgpack `GroupState`. One is written for every group at the start of each segment.
 - ENTRY holds a Raft log entry. If its kind is EXTERNAL, the payload is stored elsewhere (see `consensus.payloads`).
 - HARD holds the hard state. `index` is the vote.
@@ -104,6 +105,10 @@ class RecordHeader(NamedTuple):
         return record_length(self.header_length, self.payload_length)
 
 
+def is_seal(record: RecordHeader) -> bool:
+    return record.type == BATCH and record.position != 0
+
+
 def pack_position(segment: int, offset: int) -> int:
     """Combine a segment's sequence number and a record's offset in it into one position in the WAL."""
     return segment << 32 | offset
@@ -140,6 +145,11 @@ def pack_header(
         MAGIC, type_, kind, header_length, segment, chain, group, term, index, payload_length, data_crc, salt
     )
     return head + _pack_crc(crc32c(head))
+
+
+def pack_seal(segment: int, salt: int) -> bytes:
+    """Encode the record that ends a segment. It may be written only once the start of the next segment is durable."""
+    return pack_header(BATCH, segment, salt, index=segment + 1)
 
 
 def unpack_header(data: Buffer, offset: int = 0) -> RecordHeader | None:

@@ -13,8 +13,9 @@ A segment can be damaged so badly that it is taken for a free file. What reveals
 - Between two other segments, it leaves a gap in their numbers, which the replay reports as damage.
 - The oldest segment simply appears to have been reclaimed. No term or vote is lost, because the next segment repeats
   them. If a state machine still needed its entries, its group is marked as corrupt when it is started.
-- The loss of the newest segment looks like a crash before that segment was written. It is noticed only if a state
-  machine has applied entries that the log lacks.
+- The loss of the newest segment leaves a WAL that ends with a *seal*, the record that is added to a segment once the
+  start of the next one is durable. The replay reports that as damage.
+- The loss of the only segment leaves an empty WAL, which has no record of the replicas on the disk.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from curve_storage.consensus.wal.record import (
     HEADER_SIZE,
     SEGMENT,
     STATE,
+    pack_seal,
     unpack_header,
 )
 from curve_storage.consensus.wal.replay import LiveSegment, RecoveredLog, Replay
@@ -67,7 +69,16 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> RecoveredLog:
         free.append(torn)
     result = RecoveredLog(free=free)
     Replay(result, segment_file).run(live)
+    if len(live) > 1:
+        _repeat_seal(live[-2], live[-1])
     return result
+
+
+def _repeat_seal(previous: LiveSegment, newest: LiveSegment) -> None:
+    """Seal the segment before the newest, because a crash may have come before its seal was durable."""
+    end = newest.end_of(previous)
+    if end is not None:
+        previous.file.write_synced(end, [pack_seal(previous.identity.sequence, previous.identity.salt)])
 
 
 def _classify_files(files: list[DiskFile]) -> tuple[list[LiveSegment], list[DiskFile]]:

@@ -98,7 +98,7 @@ class RelocatingAppender(LogAppender):
 
     def _make_room_in_one_segment(self, length: int) -> bool:
         """Start a new segment unless the current one has `length` bytes left. Return whether they are available now."""
-        size = self._config.segment_size
+        size = self._usable_size
         if self._current.tail + length <= size:
             return True
         # A new segment begins with the state of every group. Start one only if a quarter of it is left for that.

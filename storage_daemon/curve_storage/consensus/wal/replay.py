@@ -43,6 +43,7 @@ from curve_storage.consensus.wal.record import (
     STATE,
     TRUNCATE,
     RecordHeader,
+    is_seal,
     pack_position,
 )
 from curve_storage.consensus.wal.segment import WalSegment, release_copied
@@ -64,6 +65,10 @@ class LiveSegment:
     file: DiskFile
     previous_end: int | None
 
+    def end_of(self, earlier: LiveSegment) -> int | None:
+        """Return the offset at which an earlier segment ends, or None if this segment does not tell."""
+        return self.previous_end if earlier.identity.sequence + 1 == self.identity.sequence else None
+
 
 @dataclass(slots=True)
 class RecoveredLog:
@@ -74,12 +79,14 @@ class RecoveredLog:
         segments: The live segments, oldest first.
         free: The files that may be overwritten.
         damage: A description of each damaged place.
+        is_end_lost: Whether the last of `segments` is sealed, so that at least one newer segment has been lost.
     """
 
     groups: dict[int, GroupLog] = field(default_factory=dict)
     segments: list[WalSegment] = field(default_factory=list)
     free: list[DiskFile] = field(default_factory=list)
     damage: list[str] = field(default_factory=list)
+    is_end_lost: bool = False
 
 
 class _Copies:
@@ -129,9 +136,7 @@ class Replay:
                 expected = live[number - 1].identity.sequence + 1
                 if sequence != expected:
                     self._record_damage(f"segments {expected}…{sequence - 1} are missing")
-            # If segments are missing after this one, `previous_end` belongs to another segment. That hides no loss: an
-            # end that is too high is reported as damage, and one that is too low leaves gaps in the groups' chains.
-            known_end = None if is_newest else live[number + 1].previous_end
+            known_end = None if is_newest else live[number + 1].end_of(current)
             self._replay_segment(segment, known_end, is_oldest=is_oldest, is_newest=is_newest)
         for group, log in result.groups.items():
             if group in self._unproven and not log.corrupt:
@@ -175,6 +180,11 @@ class Replay:
         offset = 0
         while offset < end:
             record = reader.header(offset, identity)
+            if record is not None and is_seal(record):
+                if is_newest:
+                    self._result.is_end_lost = True
+                    self._record_damage(f"segment {record.position}, which followed {segment.file.name}, is missing")
+                break
             if record is not None and reader.intact(offset, record):
                 header = bytes(reader.view(offset + HEADER_SIZE, record.header_length))
                 yield offset, record, header

@@ -57,6 +57,8 @@ class SharedLog(ReclaimingAppender):
         super().__init__(disk, config, salt)
         self.damage: list[str] = []
         """A description of each damaged place found during recovery."""
+        self.is_end_lost = False
+        """Whether recovery has found that the newest segment is missing."""
         self._waiting: deque[Callable[[], bool]] = deque()
         """Appends that are waiting for space. Each returns False if it still cannot proceed."""
         self._suspended = False
@@ -71,15 +73,18 @@ class SharedLog(ReclaimingAppender):
         self.groups = recovered.groups
         self.segments = recovered.segments
         self.damage = recovered.damage
+        self.is_end_lost = recovered.is_end_lost
         self._files.update({segment.sequence: segment.file for segment in recovered.segments})
         for file in recovered.free:
             self.pool.add_free(file)
         if self.segments:
             self._current = self.segments[-1]
             self._durable_sequence = self._current.sequence
-        else:
+        # Appending to a sealed segment would overwrite the evidence that its successor was lost. A new segment instead
+        # begins with the state of every group, which includes that the group is corrupt.
+        if not self.segments or self.is_end_lost:
             if not self.pool.free:
-                self.pool.prepare()
+                self.pool.prepare(beyond_limit=True)
             self._start_segment()
 
     def _file(self, sequence: int) -> DiskFile:
@@ -315,7 +320,7 @@ class SharedLog(ReclaimingAppender):
         is_idle = self._end == self._end_at_last_check
         self._end_at_last_check = self._end
         # A full segment gets no mark. The start of the next segment will serve as one.
-        is_segment_full = self._current.tail + 2 * HEADER_SIZE > self._config.segment_size
+        is_segment_full = self._current.tail + 2 * HEADER_SIZE > self._usable_size
         if not is_idle or is_segment_full:
             return False
         self._open_part_with_batch_record()

@@ -72,6 +72,9 @@ class FakeHost:
     def known_groups(self) -> list[int]:
         return sorted(self.memberships)
 
+    def may_have_lost_groups(self) -> bool:
+        return False
+
     def add_group(self, group: int, machine: Any, membership: Membership | None = None) -> None:
         self.machines[group] = machine
         self.memberships.setdefault(group, membership or Membership(voters=(self.member_id,)))
