@@ -48,6 +48,7 @@ def replace_credentials(site: LifecycleInstallation) -> None:
     suffix = site.status()["secretSuffix"]
     site.kubectl("patch", "curvecluster", CLUSTER, "--type=merge", "-p", '{"spec":{"credentials":null}}')
     site.kubectl("taint", "node", node.name, f"{names.TAINT_COMPROMISED}-", "node.kubernetes.io/out-of-service-")
+    site.kubectl("label", "node", node.name, "node-restriction.kubernetes.io/curve-compromised-")
     node.start()
 
     def is_replaced_again() -> bool:

@@ -143,7 +143,6 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
         return await add_condition("Denied", refusal.what)
     pod = await kube.get(Pod, requester.pod_name, signer.namespace)
     cluster = await kube.get(CurveCluster, signer.cluster, signer.namespace)
-    authority = await _authority(kube, signer, cluster)
     compromised = _compromised_nodes(cluster)
     host = await kube.get(Node, pod.spec.node_name) if pod is not None and pod.spec.node_name else None
     try:
@@ -152,7 +151,13 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
             raise PermissionDenied(f"node {node} is listed in spec.credentials.compromisedNodes of the cluster")
         if host is not None and has_compromised_taint(host.spec.taints):
             raise PermissionDenied(f"node {node} has the taint {names.TAINT_COMPROMISED}")
-        holder = Caller(CallerRole.NODE, node) if requester.role is CallerRole.NODE else Caller(requester.role)
+    except PermissionDenied as refusal:
+        return await add_condition("Denied", refusal.what)
+    # The CA comes last. Otherwise a compromised node's requests for a missing cluster would stay open after its
+    # isolation, and retrying them could take up each round.
+    authority = await _authority(kube, signer, cluster)
+    holder = Caller(CallerRole.NODE, node) if requester.role is CallerRole.NODE else Caller(requester.role)
+    try:
         certificate = certify(request, holder, authority, now)
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)

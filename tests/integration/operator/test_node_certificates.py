@@ -228,6 +228,34 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
         await first.require(Secret, "curve-ca", NAMESPACE)
 
 
+@pytest.mark.parametrize("isolation", ["taint", "deletion"])
+async def test_isolation_ends_the_requests_that_a_node_has_left_for_a_missing_cluster(
+    site: CertificateHarness, operator: KubeClient, isolation: str
+) -> None:
+    """Each round retries all open requests, so thousands of them would keep the operator from reaching new ones."""
+    name = f"intruder-{isolation}"
+    signer = node_certificates.SignerCluster(NAMESPACE, name)
+    site.plane.apply(pod(name, name, "curve-csi-node"))
+    plugin = site.plugin(site.api("curve-csi-node", name), name, f"operator.curve.io/{NAMESPACE}.{name}")
+    asking = asyncio.create_task(plugin.renew_if_needed())
+    try:
+        (request,) = await wait_for_csrs(site, f"operator.curve.io/{NAMESPACE}.{name}")
+        with pytest.raises(Unavailable, match="does not exist"):
+            await node_certificates.process_request(operator, request, signer, datetime.now(UTC))
+        if isolation == "taint":
+            tainted = {"taints": [{"key": names.TAINT_COMPROMISED, "effect": "NoExecute"}]}
+            site.plane.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": tainted})
+        else:
+            site.plane.kubectl("delete", "pod", name, "-n", NAMESPACE, "--force")
+        await node_certificates.process_request(operator, request, signer, datetime.now(UTC))
+        decided = await operator.require(CertificateSigningRequest, request["metadata"]["name"])
+        assert [each.type for each in decided.status.conditions] == ["Denied"]
+    finally:
+        asking.cancel()
+        await asyncio.gather(asking, return_exceptions=True)
+        site.plane.kubectl("delete", "node", name, "--ignore-not-found")
+
+
 async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certificate(
     site: CertificateHarness, operator: KubeClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -344,7 +344,12 @@ def test_snapshot_controller_is_installed_once_and_leaves_foreign_crds_alone(
     assert first.helm("uninstall", "csi") == ""
     assert first.names("crds") == installed
     first.kubectl("create", "deployment", "tenants-snapshot-controller", "--image=none", "--replicas=0")
+    # Applications that verify tokens commonly have this binding.
+    first.kubectl(
+        "create", "clusterrolebinding", "tenant", "--clusterrole=system:auth-delegator", "--serviceaccount=one:default"
+    )
     assert runs_controller(second), "the CRDs that the first release left have no controller"
+    first.kubectl("delete", "clusterrolebinding", "tenant")
     first.kubectl("delete", "deployment", "tenants-snapshot-controller")
     assert second.helm("uninstall", "csi") == ""
 

@@ -16,6 +16,7 @@ import typer
 from aiohttp import web
 from rich.console import Console
 
+from curve_kube.objects.core import Node
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
@@ -24,7 +25,7 @@ from curve_kubectl import main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
 from curve_kubectl.proxy import ProxyConnection
 from curve_kubectl.redaction import Redactor
-from curve_operator import inventory
+from curve_operator import inventory, names
 from curve_storage.cli.main import app as curve
 from curve_storage.crypto import keyring
 from curve_storage.diagnosis import kube, samples
@@ -288,3 +289,22 @@ def test_credentials_are_removed_from_logs(text: str) -> None:
     ordinary = '\n{"event": "disk: failed", "task": "scrub"}'
     redacted = redactor.redact_text(text + ordinary)
     assert "HIDDEN" not in redacted and redacted.endswith(ordinary)
+
+
+def test_no_probe_pod_goes_to_an_isolated_node_that_claims_to_be_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pod would let the node's kubelet read the current image pull Secrets."""
+    ready = {"conditions": [{"type": "Ready", "status": "True"}]}
+    taints = {"good": [], "isolated": [{"key": names.TAINT_COMPROMISED, "effect": "NoExecute"}]}
+    nodes = [
+        from_manifest(Node, {"metadata": {"name": name}, "spec": {"taints": each}, "status": ready})
+        for name, each in taints.items()
+    ]
+    created: list[dict[str, Any]] = []
+    kubectl = Kubectl(namespace="curve-system")
+    monkeypatch.setattr(kubectl, "list", lambda *_, **__: nodes)
+    monkeypatch.setattr(kubectl, "create", created.append)
+    monkeypatch.setattr(kubectl, "delete", lambda *_: None)
+    monkeypatch.setattr(preflight, "_inspect", lambda *_: GOOD)
+    survey = preflight.survey_nodes(kubectl, {"containers": [{}]}, "", preflight.DATA_DIRECTORY, 1)
+    assert [pod["spec"]["nodeName"] for pod in created] == ["good"]
+    assert survey == {"good": GOOD}

@@ -11,7 +11,8 @@ import pytest
 from curve_kube.objects.core import Taint
 from curve_operator import names
 from curve_operator.clients import mds
-from curve_operator.model.actions import DeletePool, SetAdminState
+from curve_operator.controllers.cluster import renaming
+from curve_operator.model.actions import DeletePool, Plan, SetAdminState
 from curve_operator.model.observed import MdsView, PoolView
 from curve_storage.proto import mds_pb2 as pb
 from tests.unit.operator.conftest import World
@@ -223,3 +224,12 @@ def test_reasons_about_many_local_pools_are_cut_short_and_come_last() -> None:
     status.reasons.add(message="other")
     reasons = mds.view(status, pb.ListChunkServersReply()).reasons
     assert len(reasons) == 8 and reasons[0] == "other" and "494 more" in reasons[-1]
+
+
+def test_replacement_of_credentials_names_the_cordon_that_keeps_a_local_chunkserver_from_restarting(
+    world: World,
+) -> None:
+    settings = replace(world.settings, secret_suffix="-1-0123456789abcdef")
+    assert "cordon" not in renaming.plan_removal(settings, world.observed(), Plan())
+    world.nodes[1] = replace(world.nodes[1], unschedulable=True)
+    assert renaming.plan_removal(settings, world.observed(), Plan()).endswith("uncordon n1")

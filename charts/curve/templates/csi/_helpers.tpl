@@ -14,6 +14,18 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ include "curve.csi.selector" (first .) }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
+{{- /* curve.podCommon for a DaemonSet, whose pods also avoid compromised nodes. They tolerate every taint, and through a
+       pod, the node's kubelet could get new service account tokens and read the new image pull Secrets. */ -}}
+{{- define "curve.csi.daemonPodCommon" -}}
+{{- $part := deepCopy .part }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $terms := ($part.affinity | default dict).nodeAffinity | default dict | dig $required "nodeSelectorTerms" list | default (list dict) }}
+{{- $trusted := dict "key" "node-restriction.kubernetes.io/curve-compromised" "operator" "DoesNotExist" }}
+{{- /* A node needs to match only one term, so each gets the condition. */}}
+{{- range $terms }}{{ $_ := set . "matchExpressions" (append (.matchExpressions | default list) $trusted) }}{{ end }}
+{{- $affinity := dict "nodeAffinity" (dict $required (dict "nodeSelectorTerms" $terms)) }}
+{{- include "curve.podCommon" (dict "root" .root "part" (mergeOverwrite $part (dict "affinity" $affinity))) }}
+{{- end }}
 {{- /* The reference of a sidecar image. Takes a dict with "root" and "image" (registry, repository, tag, digest).
        imageRegistry overrides the image's registry. */ -}}
 {{- define "curve.csi.imageName" -}}

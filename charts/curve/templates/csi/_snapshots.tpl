@@ -26,11 +26,13 @@
 {{- $controller = true }}
 {{- range (lookup "apps/v1" "Deployment" "" "").items }}
 {{- if and (hasSuffix "snapshot-controller" .metadata.name) (include "curve.csi.isForeign" (dict "root" $ "found" .)) }}
-{{- /* Any tenant can give a Deployment that name, but only administrators can grant it rights in all namespaces. */}}
+{{- /* Any tenant can give a Deployment that name, but only administrators can grant it a controller's rights. */}}
 {{- $account := printf "%s/%s" .metadata.namespace (.spec.template.spec.serviceAccountName | default "default") }}
-{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
+{{- range $binding := (lookup "rbac.authorization.k8s.io/v1" "ClusterRoleBinding" "" "").items }}
 {{- range .subjects }}
-{{- if and (eq .kind "ServiceAccount") (eq (printf "%s/%s" .namespace .name) $account) }}{{ $controller = false }}{{ end }}
+{{- if and (eq .kind "ServiceAccount") (eq (printf "%s/%s" .namespace .name) $account) }}
+{{- if include "curve.csi.createsSnapshotContents" $binding.roleRef.name }}{{ $controller = false }}{{ end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -42,6 +44,15 @@
 {{- $groups = not (lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "volumegroupsnapshots.groupsnapshot.storage.k8s.io") }}
 {{- end }}
 {{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups "metadata" $metadata) }}
+{{- end }}
+{{- end }}
+
+{{- /* Not empty if the ClusterRole of this name may create VolumeSnapshotContents, as a snapshot controller must. */ -}}
+{{- define "curve.csi.createsSnapshotContents" -}}
+{{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRole" "" .).rules }}
+{{- $group := or (has "*" .apiGroups) (has "snapshot.storage.k8s.io" .apiGroups) }}
+{{- $resource := or (has "*" .resources) (has "volumesnapshotcontents" .resources) }}
+{{- if and $group $resource (or (has "*" .verbs) (has "create" .verbs)) }}true{{ end }}
 {{- end }}
 {{- end }}
 

@@ -19,7 +19,7 @@ spec:
       {{- end }}
     spec:
       automountServiceAccountToken: false
-      {{- include "curve.podCommon" (dict "root" . "part" .Values.csi.keeper) | nindent 6 }}
+      {{- include "curve.csi.daemonPodCommon" (dict "root" . "part" .Values.csi.keeper) | nindent 6 }}
       terminationGracePeriodSeconds: 5
       containers:
       - name: keeper

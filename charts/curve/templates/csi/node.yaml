@@ -20,7 +20,7 @@ spec:
       {{- end }}
     spec:
       serviceAccountName: curve-csi-node
-      {{- include "curve.podCommon" (dict "root" . "part" .Values.csi.node) | nindent 6 }}
+      {{- include "curve.csi.daemonPodCommon" (dict "root" . "part" .Values.csi.node) | nindent 6 }}
       containers:
       - name: driver
         image: {{ include "curve.image" . }}

@@ -46,7 +46,7 @@ spec:
       serviceAccountName: {{ . }}
       {{- end }}
       automountServiceAccountToken: false
-      {{- include "curve.podCommon" (dict "root" . "part" .Values.csi.volumehost) | nindent 6 }}
+      {{- include "curve.csi.daemonPodCommon" (dict "root" . "part" .Values.csi.volumehost) | nindent 6 }}
       # The volume host must see the processes that hold a volume's device or mount.
       hostPID: true
       terminationGracePeriodSeconds: {{ add 30 (int ($config.hand_over | default 0)) }}

@@ -40,7 +40,11 @@ def plan_removal(settings: ClusterSettings, observed: ObservedCluster, plan: Pla
     if not superseded:
         return ""
     if users := _find_users(settings, observed, set(superseded)):
-        return f"{names.abbreviate(users)} to restart with the new names of the Secrets"
+        what = f"{names.abbreviate(users)} to restart with the new names of the Secrets"
+        # The rollout of local chunkservers passes over cordoned nodes without a message.
+        local_nodes = {each.node for each in observed.existing("chunkserver") if each.is_local and each.name in users}
+        cordoned = sorted(node.name for node in observed.nodes if node.unschedulable and node.name in local_nodes)
+        return f"{what}: uncordon {names.abbreviate(cordoned)}" if cordoned else what
     for name in superseded:
         plan.add(Delete(Secret, name, "the Secret has moved to a new name"))
     return "the Secrets with the old names to be deleted"
