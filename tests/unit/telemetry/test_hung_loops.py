@@ -22,6 +22,7 @@ from curve_csi.fs.node_mounts import NodeMounts
 from curve_csi.main import Driver
 from curve_csi.options import parse
 from curve_operator.controllers.snapshot_schedule import reconcile as schedules
+from curve_operator.controllers.snapshot_schedule import sweeps
 from curve_operator.runtime import process as operator_process
 from curve_storage.aio.repeat import HANG_AFTER_SECONDS
 from curve_storage.clock import SystemClock
@@ -188,7 +189,7 @@ async def operator(machine: Machine) -> None:
     machine.patch.setattr(operator_process.kopf, "operator", watch_until_stopped)
     machine.patch.setattr(operator_process.owned_watches, "serve", wait_for_ever)
     machine.patch.setattr(operator_process.node_certificates, "serve", wait_for_ever)
-    machine.patch.setattr(schedules, "sweep", AsyncMock())
+    machine.patch.setattr(sweeps, "sweep", AsyncMock())
     host, _, port = machine.http.partition(":")
     process = operator_process.OperatorProcess("image", (), "system", "a", (host, int(port)), snapshot_schedules=True)
     await process.run(asyncio.Event())
