@@ -135,7 +135,7 @@ class ChunkserverCommands(Sample):
             *commands.delete_volume(4, [5, 6], [7]),
             commands.fence(8, 9),
             commands.fill(10, 11, 12, 13),
-            commands.incomplete_write(ChunkMeta(**CHUNK_META), 0b101),
+            commands.incomplete(commands.WRITE_PREFIX + ChunkMeta(**CHUNK_META).pack(), 0b101),
         ]
         (directory / "commands").write_text("\n".join(each.hex() for each in encoded))
 
@@ -151,6 +151,7 @@ class ChunkserverCommands(Sample):
         assert (commands.parse_fence(fence), commands.parse_fill(fill)) == ((8, 9), (10, 11, 12, 13))
         assert attributes(commands.parse_chunk_meta(incomplete), CHUNK_META) == CHUNK_META
         assert commands.parse_missing_blocks(incomplete) == 0b101
+        assert commands.incomplete(fill, 0b101) == bytes([commands.INCOMPLETE_FILL]) + fill[1:] + incomplete[-512:]
 
 
 class RaftSnapshots(Sample):

@@ -41,12 +41,14 @@ def _log(seed: int) -> None:
 
 
 def _copyset(seed: int) -> None:
-    from tests.simulation.crash import crash_sweep, external_payloads, snapshots
+    from tests.simulation.crash import crash_sweep, external_payloads, layered_payloads, snapshots
 
     if _has_snapshots(seed):
         snapshots.sweep(seed)
     elif seed % 5 in (1, 4):
         external_payloads.sweep(seed, 40, 7)
+    elif seed % 5 == 2:
+        layered_payloads.sweep(seed)
     else:
         crash_sweep.sweep(seed, 40, 7)
 

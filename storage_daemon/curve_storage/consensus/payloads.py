@@ -98,6 +98,13 @@ class PayloadStore(Protocol):
         """
         ...
 
+    def check_placed(self, entry: LogEntry) -> None:
+        """Raise Corruption unless the store knows where the payload of an external entry is.
+
+        This precedes applying the entry, which could otherwise be mistaken for a command without a payload.
+        """
+        ...
+
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
         """Return the parts of the external payload of `entry` that applying `other` may overwrite or delete.
 

@@ -163,6 +163,10 @@ class Member:
         work.close()
         self.engine.finish_prefetch(group)
 
+    def hold_for_payloads(self, group: Any, messages: list[Any]) -> list[Any]:
+        """Hold nothing back, because a follower sends no entries."""
+        return messages
+
     def failed(self, *error: Any) -> None:
         raise Loss(f"the disk failed: {error}")
 

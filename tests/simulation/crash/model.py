@@ -108,11 +108,13 @@ class Clients:
         self.chunks = {volume: [volume * 16 + each for each in range(CHUNKS)] for volume in (5, 6)}
         self.allocated = {volume: list(chunks) for volume, chunks in self.chunks.items()}
         self.past: list[Command] = []
+        self.is_restoring = False
+        """Whether the chunks are allocated as unrestored, so that FILL commands take effect."""
 
     def allocation(self) -> Command:
         """Return the command that allocates chunks to the two volumes. It must be the first in the log."""
         pairs = [(chunk, volume) for volume, chunks in self.allocated.items() for chunk in chunks]
-        return Command(*commands.allocate(pairs))
+        return Command(*commands.allocate(pairs, unrestored=self.is_restoring))
 
     def command(self) -> Command:
         rng = self.rng

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import external_payloads
+from curve_storage.block.chunkserver.copyset import commands, entry_effects, external_payloads
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
+from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.copyset.raft_snapshot_space import ReceiverSpace
 from curve_storage.block.chunkserver.copyset.replicated_state import ReplicatedState
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
@@ -17,7 +18,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.consensus.host.payload_loader import PayloadLoader
 from curve_storage.consensus.multiraft.overwrite_gate import OverwriteGate
 from curve_storage.consensus.wal.appender import WalBatch
-from tests.simulation.mutations.registry import LAYERS, PAYLOAD_SCENARIOS, PAYLOADS, mutation
+from tests.simulation.mutations.registry import LAYERED_PAYLOADS, PAYLOAD_SCENARIOS, PAYLOADS, mutation
 
 
 async def _nothing(*_: Any) -> None:
@@ -95,9 +96,52 @@ def restarts_recycle_payload_files(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ExternalPayloads, "recover", recover)
 
 
-@mutation("Writes to volumes with snapshots get external payloads", LAYERS)
+@mutation("An external payload goes to a chunk file that a snapshot has frozen", PAYLOAD_SCENARIOS, "applied cut")
 def payloads_ignore_snapshots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ExternalPayloads, "_goes_to_chunk_file", lambda self, meta: True)
+    patch.setattr(LayerTable, "writes_to_base", lambda *_: True)
+
+
+@mutation("An external payload ignores a snapshot that an unapplied write brings", PAYLOAD_SCENARIOS, "unapplied write")
+def payloads_ignore_unapplied_snapshots(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(entry_effects, "_brings_snapshot", lambda *_: False)
+
+
+@mutation("An external payload ignores a snapshot that an unapplied cut takes", PAYLOAD_SCENARIOS, "unapplied cut")
+def payloads_ignore_unapplied_cuts(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(entry_effects, "_HARMLESS", entry_effects._HARMLESS | {commands.CUT})
+
+
+@mutation("A write that brings a snapshot gets an external payload", PAYLOAD_SCENARIOS, "own write")
+def payloads_precede_their_own_snapshot(patch: pytest.MonkeyPatch) -> None:
+    original = ExternalPayloads._is_current
+
+    def is_current(self: ExternalPayloads, header: bytes, *arguments: Any) -> bool:
+        return commands.operation(header) == commands.WRITE or original(self, header, *arguments)
+
+    patch.setattr(ExternalPayloads, "_is_current", is_current)
+
+
+@mutation("A fill of blocks that are restored already gets an external payload", LAYERED_PAYLOADS)
+def external_fills_cover_restored_blocks(patch: pytest.MonkeyPatch) -> None:
+    original = ExternalPayloads._is_current
+
+    def is_current(self: ExternalPayloads, header: bytes, *arguments: Any) -> bool:
+        return commands.operation(header) == commands.FILL or original(self, header, *arguments)
+
+    patch.setattr(ExternalPayloads, "_is_current", is_current)
+
+
+@mutation("A write with an external payload is not entered in the layer table", LAYERED_PAYLOADS)
+def payloads_bypass_the_layer_table(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ReplicatedState, "_record_base_write", lambda self, files, write: self.layers.sn_of(write.volume))
+
+
+@mutation("An incomplete write or fill is not entered in the layer table", PAYLOAD_SCENARIOS, "incomplete")
+def incomplete_writes_bypass_the_layer_table(patch: pytest.MonkeyPatch) -> None:
+    def write_incomplete(self: ReplicatedState, files: Copyset, write: Any, header: bytes, payload: Any) -> None:
+        files.write_incomplete(write, 0, commands.parse_missing_blocks(header), payload)
+
+    patch.setattr(ReplicatedState, "_write_incomplete", write_incomplete)
 
 
 @mutation("The file of an emptied chunk is recycled with an unapplied external payload", PAYLOAD_SCENARIOS, "emptied")

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -19,15 +20,19 @@ from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.consensus.entry import COMMAND, LogEntry
 from curve_storage.consensus.multiraft import engine
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.snapshotclone.state.tasks import TargetVolume
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.snapshots import CutRequest, RetireRequest
 from tests.simulation.cluster import simulation
+from tests.simulation.cluster.administrator import Administrator, run_to_end
+from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
-from tests.simulation.crash import crash_sweep, external_payloads
+from tests.simulation.crash import crash_sweep, external_payloads, layered_payloads
 from tests.simulation.crash.member import GROUP, Member, SweepOs
 from tests.simulation.crash.model import Command, State
+from tests.simulation.crash.snapshots import encoded
 from tests.simulation.runtime.disk import Disk
 from tests.simulation.runtime.patches import simulated
 
@@ -370,11 +375,24 @@ class Replica(crash_sweep.Workload):
         await crash_sweep.recover(self.points[-1], self, random.Random(1), False)
 
 
-def on_one_replica(scenario: Callable[[Replica], Awaitable[None]]) -> None:
+class LayeredReplica(Replica, layered_payloads.LayeredPayloadWorkload):
+    """A `Replica` whose volume can have snapshots and is being restored."""
+
+    def cut(self, sn: int, live: list[int], *, commit: bool = True) -> None:
+        self.receive(encoded(CutRequest(GROUP, 5, len(self.entries), sn, live)), commit=commit)
+
+    def write_with(self, sn: int, block: int, count: int, *, commit: bool = True) -> None:
+        self.receive(self.clients.write(self.meta(block, count)._replace(sn=sn)), commit=commit)
+
+    def fill(self, block: int, count: int) -> None:
+        self.receive(self.make_fill(self.meta(block, count)), commit=False)
+
+
+def on_one_replica(scenario: Callable[[Any], Awaitable[None]], kind: type[Replica] = Replica) -> None:
     os = SweepOs(random.Random(1))
 
     async def main() -> None:
-        follower = Replica(random.Random(1), os)
+        follower = kind(random.Random(1), os)
         await follower.run(0)
         with follower.at(follower.machine):
             follower.receive(follower.clients.allocation())
@@ -467,6 +485,39 @@ def test_later_entries_explain_what_is_missing_of_a_payload_that_was_in_a_snapsh
     on_one_replica(scenario)
 
 
+@pytest.mark.parametrize("cause", ["applied cut", "unapplied cut", "unapplied write", "own write"])
+def test_payload_stays_out_of_a_file_that_a_snapshot_will_have_frozen(cause: str) -> None:
+    async def scenario(follower: LayeredReplica) -> None:
+        follower.write(0, 1)
+        if cause == "own write":
+            follower.write_with(1, 3, 3, commit=False)
+        elif cause == "unapplied write":
+            follower.write_with(1, 1, 1, commit=False)
+            follower.fill(3, 3)
+        else:
+            follower.cut(1, [0], commit=cause == "applied cut")
+            follower.fill(3, 3)
+        await follower.crash()
+
+    on_one_replica(scenario, LayeredReplica)
+
+
+def test_incomplete_write_takes_its_blocks_from_the_layer_of_a_deleted_snapshot() -> None:
+    async def scenario(follower: LayeredReplica) -> None:
+        follower.write(0, 1)
+        follower.cut(1, [0])
+        follower.write_with(1, 3, 1)
+        follower.cut(1, [])
+        follower.write_with(1, 3, 3)
+        follower.write_with(1, 4, 1)
+        assert follower.member.placed == 1
+        await follower.crash()
+        await follower.load_external_entries()
+        await follower.check_late_follower()
+
+    on_one_replica(scenario, LayeredReplica)
+
+
 def test_files_of_truncated_writes_return_to_the_pool() -> None:
     async def scenario(follower: Replica) -> None:
         pool = follower.member.pool
@@ -492,6 +543,102 @@ def test_power_loss_at_any_disk_operation_loses_no_payload() -> None:
     assert written["ExternalWorkload"] >= 5 and written["Workload"], written
 
 
+def test_power_loss_changes_no_snapshot_and_loses_no_payload_of_a_write_or_restore() -> None:
+    placed = layered_payloads.placed
+    placed.clear()
+    for seed in (1, 2):
+        assert layered_payloads.sweep(seed, 50, 41) > 10
+    assert all(placed[kind] for kind in ("fills", "beside snapshots", "after snapshots", "incomplete")), placed
+
+
+# ---- With the MDS and the snapshotclone service
+
+LARGE = 64 * KiB
+"""The size in which a restore leaves out zeros. The simulated WAL is too small for twice as much."""
+
+
+def run_with_small_limit(scenario: Callable[[Administrator], Awaitable[None]]) -> None:
+    world = World(5)
+    world.storm = False
+    world.pool_files = 40
+    world.min_external_bytes = LARGE
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
+    run_to_end(Administrator(world, scenario), simulated(world))
+
+
+async def count_payloads(admin: Administrator, path: str, offset: int, character: bytes) -> int:
+    """Make a large write to a volume, and return on how many replicas it bypassed the WAL."""
+    before = admin.world.counts["external payloads"]
+    device = await admin.open(path)
+    # This allocates the segment. The followers must have applied that before they can place a payload.
+    await device.write(offset // GiB * GiB + GiB - BLOCK_SIZE, bytes(BLOCK_SIZE))
+    await asyncio.sleep(0.5)
+    await device.write(offset, character * LARGE)
+    await device.close()
+    await asyncio.sleep(0.5)
+    return admin.world.counts["external payloads"] - before
+
+
+async def expect_after_power_loss(admin: Administrator, contents: dict[tuple[str, int], bytes]) -> None:
+    for machine in admin.world.chunkservers:
+        admin.crash(machine.process)
+    for (name, offset), character in contents.items():
+        source = await (admin.reader(name) if "@" in name else admin.open(name, read_only=True))
+        assert bytes(await source.read(offset, LARGE)) == character * LARGE, (name, offset)
+        await source.close()
+
+
+def test_new_data_is_written_once_beside_a_snapshot_and_after_its_deletion() -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "a...")
+        await admin.snapshot("/v@s")
+        await admin.settle()
+        await asyncio.sleep(5)
+        assert await count_payloads(admin, "/v", LARGE, b"f") == 0
+        assert await count_payloads(admin, "/v", CHUNK_SIZE, b"e") == 3
+        assert await count_payloads(admin, "/v", GiB, b"n") == 3
+        await admin.snapshot("/v@t")
+        assert await count_payloads(admin, "/v", CHUNK_SIZE + LARGE, b"l") == 0
+        await expect_after_power_loss(
+            admin,
+            {
+                ("/v@s", CHUNK_SIZE): b"\0", ("/v@s", GiB): b"\0", ("/v@t", CHUNK_SIZE): b"e", ("/v@t", GiB): b"n",
+                ("/v@t", CHUNK_SIZE + LARGE): b"\0", ("/v", CHUNK_SIZE + LARGE): b"l",
+            },
+        )  # fmt: skip
+        await admin.delete("/v@s")
+        await admin.delete("/v@t")
+        await admin.until("the layers are merged", lambda: not admin.count_layers())
+        assert await count_payloads(admin, "/v", 2 * LARGE, b"d") == 3
+        await admin.snapshot("/v@u")
+        await count_payloads(admin, "/v", 2 * CHUNK_SIZE, b"x")
+        await admin.rollback("/v@u")
+        await expect_after_power_loss(
+            admin, {("/v", LARGE): b"f", ("/v", 2 * LARGE): b"d", ("/v", GiB): b"n", ("/v", 2 * CHUNK_SIZE): b"\0"}
+        )
+        await admin.check_nothing_leaks()
+
+    run_with_small_limit(scenario)
+
+
+def test_instant_restore_and_writes_to_a_new_segment_after_a_backup_are_written_once() -> None:
+    async def scenario(admin: Administrator) -> None:
+        service = await BackupService.start(admin)
+        await admin.create("/v", "....")
+        await count_payloads(admin, "/v", 0, b"a")
+        backup = await service.back_up("/v")
+        await admin.settle()
+        await asyncio.sleep(5)
+        assert await count_payloads(admin, "/v", GiB, b"n") == 3
+        before = admin.world.counts["external payloads"]
+        task = await service.manager.restore(backup, TargetVolume(path="/new"), instant=True)
+        await service.finish(task.id)
+        assert admin.world.counts["external payloads"] - before == 3
+        await expect_after_power_loss(admin, {("/new", 0): b"a", ("/new", GiB): b"\0", ("/v", GiB): b"n"})
+
+    run_with_small_limit(scenario)
+
+
 @pytest.mark.slow
 def test_random_cluster_runs_write_external_payloads() -> None:
     assert any(simulation.run(seed, 100).world.counts["external payloads"] for seed in range(1, 5))
@@ -503,6 +650,11 @@ CHECKS: dict[str, Callable[[], None]] = {
     "only copy": test_write_whose_only_copy_is_damaged_is_not_committed,
     "retry": test_uncommitted_retry_of_a_write_does_not_hide_the_damage_to_its_only_copy,
     "inherited": test_retry_at_a_new_leader_does_not_hide_the_damage_to_the_only_copy_of_an_inherited_write,
+    **{
+        cause: partial(test_payload_stays_out_of_a_file_that_a_snapshot_will_have_frozen, cause)
+        for cause in ("applied cut", "unapplied cut", "unapplied write", "own write")
+    },
+    "incomplete": test_incomplete_write_takes_its_blocks_from_the_layer_of_a_deleted_snapshot,
     "deferred": test_deferred_discard_in_a_checkpoint_does_not_erase_a_later_payload,
     "replaced": test_snapshot_for_a_full_disk_does_not_replace_a_file_with_an_unapplied_payload,
     "emptied": test_file_with_an_unapplied_payload_outlives_its_emptied_chunk,

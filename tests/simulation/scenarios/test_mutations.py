@@ -6,7 +6,7 @@ import pytest
 
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster import snapshots as snapshot_simulation
-from tests.simulation.crash import crash_sweep
+from tests.simulation.crash import crash_sweep, layered_payloads
 from tests.simulation.crash import external_payloads as payload_sweep
 from tests.simulation.crash import snapshots as snapshot_sweep
 from tests.simulation.fs import simulation as files_simulation
@@ -19,6 +19,7 @@ from tests.simulation.mutations.registry import (
     HOSTILE,
     INSTANT_RESTORE,
     LASTING,
+    LAYERED_PAYLOADS,
     LAYERS,
     LOG,
     OBJECTS,
@@ -80,6 +81,9 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
     elif kind == PAYLOADS:
         for seed in range(1, 1 + (lives or COPYSET_RUNS)):
             payload_sweep.sweep(seed)
+    elif kind == LAYERED_PAYLOADS:
+        for seed in range(1, 1 + (lives or COPYSET_RUNS)):
+            layered_payloads.sweep(seed)
     elif kind == PAYLOAD_SCENARIOS:
         test_external_payloads.CHECKS[focus]()
     elif kind == SNAPSHOTS:
@@ -128,7 +132,7 @@ def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, LAYERS, PAYLOADS, CLUSTERS, SNAPSHOTS, FILES])
+@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, LAYERS, PAYLOADS, LAYERED_PAYLOADS, CLUSTERS, SNAPSHOTS, FILES])
 def test_checks_pass_without_a_mutation(kind: str) -> None:
     check(kind)
 

@@ -489,6 +489,8 @@ class MultiRaftEngine:
                     result = apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
                     group.applied_bytes += entry.size
                 elif entry.kind == EXTERNAL:
+                    if group.payloads is not None:
+                        group.payloads.check_placed(entry)
                     result = apply(entry.index, entry.term, entry.header, _EMPTY_PAYLOAD)
                     group.applied_bytes += entry.size
                 else:

@@ -111,7 +111,7 @@ async def test_copy_fetched_before_an_incomplete_write_is_not_installed(group: G
         group.apply(group.parts.discard(1, 0, BLOCK_SIZE, 2), (1, 3))
         header, payload = group.parts.write(1, 0, block(2), 3)
         group.apply((header, payload), (3,))
-        group.apply((commands.incomplete_write(commands.parse_chunk_meta(header), 1), b""), (1,))
+        group.apply((commands.incomplete(header, 1), b""), (1,))
 
     group.replicas.before = overwrite
     # Replica 2 replies with the old block, and the block is still bad here when the reply arrives.

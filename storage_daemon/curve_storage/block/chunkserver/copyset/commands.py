@@ -12,6 +12,7 @@ followed by:
 - DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
 - ALLOCATE, ALLOCATE_UNRESTORED: the generation. The payload holds (chunk, volume) pairs.
 - FILL: the volume, the chunk, the offset and the length. The payload is the data, or empty for zeros.
+- INCOMPLETE_FILL: a FILL's fields, then a bitmap as in INCOMPLETE_WRITE.
 
 `layer_commands` describes the commands for snapshots, clones and the facts of volumes.
 """
@@ -21,7 +22,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Sequence
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from curve_storage.block.chunkserver.disk.block_bitmap import to_bitmap, to_mask
 from curve_storage.consensus.api import Buffer
@@ -49,6 +50,7 @@ ALLOCATE_UNRESTORED: Final = 16
 FILL: Final = 17
 INCOMPLETE_WRITE: Final = 18
 KEY_RECORDS: Final = 19
+INCOMPLETE_FILL: Final = 20
 
 PREFIX: Final = Struct("<BB")
 _PREFIX_SIZE: Final = PREFIX.size
@@ -64,22 +66,43 @@ DISCARD_PREFIX: Final = PREFIX.pack(DISCARD, VERSION)
 DELETE_PREFIX: Final = PREFIX.pack(DELETE, VERSION)
 
 
+class BlockRange(NamedTuple):
+    """The whole blocks of a volume's chunk that one command writes. `offset` and `length` are in bytes."""
+
+    volume: int
+    chunk: int
+    offset: int
+    length: int
+
+
 def parse_chunk_meta(header: bytes) -> ChunkMeta:
     """Decode the header of a WRITE, DISCARD or DELETE command."""
     return ChunkMeta._make(CHUNK.unpack_from(header, PREFIX.size))
 
 
-def incomplete_write(meta: ChunkMeta, missing: int) -> bytes:
-    """Build the header of the Raft command that replaces a write if the leader no longer has all of its data.
+def parse_written_range(header: bytes) -> BlockRange | None:
+    """Return the range of a WRITE or FILL, the commands whose payload is the data of one range, or else None."""
+    op = operation(header)
+    if op == WRITE:
+        meta = parse_chunk_meta(header)
+        return BlockRange(meta.volume, meta.chunk, meta.offset, meta.length)
+    return parse_fill(header) if op == FILL else None
 
-    `missing` is the mask of the chunk's blocks that this INCOMPLETE_WRITE command omits.
+
+def incomplete(header: bytes, missing: int) -> bytes:
+    """Build the header of the command that replaces a WRITE or FILL if the leader no longer has all of its data.
+
+    `missing` is the mask of the chunk's blocks that the new command omits.
     """
-    return PREFIX.pack(INCOMPLETE_WRITE, VERSION) + meta.pack() + to_bitmap(missing)
+    if operation(header) == WRITE:
+        return PREFIX.pack(INCOMPLETE_WRITE, VERSION) + parse_chunk_meta(header).pack() + to_bitmap(missing)
+    return PREFIX.pack(INCOMPLETE_FILL, VERSION) + _FILL.pack(*parse_fill(header)) + to_bitmap(missing)
 
 
 def parse_missing_blocks(header: bytes) -> int:
-    """Return the mask of the blocks that a replicated write omits because the leader no longer had their data."""
-    return to_mask(header[PREFIX.size + CHUNK.size :])
+    """Return the mask of the blocks that an INCOMPLETE_WRITE or INCOMPLETE_FILL omits."""
+    fields = CHUNK.size if operation(header) == INCOMPLETE_WRITE else _FILL.size
+    return to_mask(header[PREFIX.size + fields :])
 
 
 def parse_vector(header: bytes) -> tuple[VectorMeta, list[Extent]]:
@@ -134,10 +157,10 @@ def fill(volume: int, chunk: int, offset: int, length: int) -> bytes:
     return PREFIX.pack(FILL, VERSION) + _FILL.pack(volume, chunk, offset, length)
 
 
-def parse_fill(header: bytes) -> tuple[int, int, int, int]:
-    """Return the volume, chunk, offset and length of a FILL Raft command, which restores blocks from a backup."""
+def parse_fill(header: bytes) -> BlockRange:
+    """Return the range of a FILL or INCOMPLETE_FILL command, which restores blocks from a backup."""
     volume, chunk, offset, length = _FILL.unpack_from(header, PREFIX.size)
-    return volume, chunk, offset, length
+    return BlockRange(volume, chunk, offset, length)
 
 
 def operation(header: bytes) -> int:

@@ -1,7 +1,7 @@
 """Work out from a Raft log entry, without applying it, which blocks of a chunk's ordinary file it can change.
 
 A large write may store its data only in that file, and not in the log (an *external payload*). Two questions about
-other entries then arise, and `write` is always the header of that large write:
+other entries then arise, and `write` is always the range of that large write:
 
 - Before the data is stored: can an earlier entry interfere with it? See `may_interfere`.
 - If some of the data is gone later: does a later entry explain that, or is the file damaged? See `changed_blocks`.
@@ -16,35 +16,50 @@ from typing import Final
 import msgspec
 
 from curve_storage.block.chunkserver.copyset import commands, layer_commands
+from curve_storage.block.chunkserver.copyset.commands import BlockRange
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of
 from curve_storage.consensus.entry import COMMAND, LogEntry
 from curve_storage.consensus.payloads import EXTERNAL
-from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.snapshots import RetireRequest
 
 _WRITES: Final = frozenset({commands.WRITE, commands.INCOMPLETE_WRITE, commands.DISCARD, commands.DELETE})
 """The commands whose header is a `ChunkMeta`."""
+_FILLS: Final = frozenset({commands.FILL, commands.INCOMPLETE_FILL})
 _HARMLESS: Final = frozenset(
     {commands.FENCE, commands.ALLOCATE, commands.ALLOCATE_UNRESTORED, commands.FACTS, commands.KEY_RECORDS}
 )
 """The commands that never change a file or the way in which a write is applied."""
 
 
-def may_interfere(entry: LogEntry, write: ChunkMeta) -> bool:
+def may_interfere(entry: LogEntry, write: BlockRange, sn: int) -> bool:
     """Return whether an entry can change the blocks of a write, or the choice of the file to which the write goes.
 
     True is the safe answer, because it only sends the data to the log. Any command that is neither a write nor harmless
     therefore counts. A snapshot, for example, changes no block, but sends later writes to another file.
+
+    Args:
+        sn: The present snapshot sequence number of the write's volume.
     """
     if not _is_command(entry):
         return False
     op = commands.operation(entry.header)
-    if op == commands.WRITEV or op in _WRITES:
-        return bool(changed_blocks(entry, write) & mask_of(write.offset, write.length))
-    return op not in _HARMLESS
+    if op != commands.WRITEV and op not in _WRITES and op not in _FILLS:
+        return op not in _HARMLESS
+    if changed_blocks(entry, write) & mask_of(write.offset, write.length):
+        return True
+    return _brings_snapshot(entry.header, write.volume, sn)
 
 
-def changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
+def _brings_snapshot(header: bytes, volume: int, sn: int) -> bool:
+    """Return whether a write carries a higher snapshot sequence number than `sn`, which freezes the volume's files."""
+    op = commands.operation(header)
+    if op in _FILLS:
+        return False
+    meta = commands.parse_vector(header)[0] if op == commands.WRITEV else commands.parse_chunk_meta(header)
+    return meta.volume == volume and meta.sn > sn
+
+
+def changed_blocks(entry: LogEntry, write: BlockRange) -> int:
     """Return the mask of the blocks that an entry can overwrite or delete in the file of the chunk `write.chunk`.
 
     An extra bit only makes the entry wait until the large write is committed. A missing bit has a healthy replica
@@ -65,7 +80,7 @@ def changed_blocks(entry: LogEntry, write: ChunkMeta) -> int:
             if chunk == write.chunk:
                 blocks |= mask_of(offset, length)
         return blocks
-    if op == commands.FILL:
+    if op in _FILLS:
         _, chunk, offset, length = commands.parse_fill(entry.header)
         return mask_of(offset, length) if chunk == write.chunk else 0
     if op == commands.DELETE_VOLUME:

@@ -10,10 +10,13 @@ blocks as an integer, in which bit `b` stands for block `b`.
 
 The chunk file is this replica's only copy of the payload. These rules protect it:
 
+- The command, a WRITE or a restore's FILL, will go to the chunk's ordinary file unless it is refused. With snapshots,
+  that holds for a chunk that is empty or whose file no snapshot sees. Other writes go to layers, and through the WAL.
 - The blocks are unwritten, and have not been discarded since the last checkpoint. Suppose that entry 10 writes a block,
   entry 11 discards it, and entry 12 stores its payload there. After a power failure, the replay of entry 10 would
   overwrite that payload, on all replicas at once.
 - No earlier entry that is still unapplied can change the blocks, because it would overwrite the payload when applied.
+  Nor can one take a snapshot, which would send the write to another file.
 - The blocks and the file stay reserved until the entry has taken effect, or else until a checkpoint has passed it. An
   entry that was truncated, or refused because its writer was fenced, may be in the log again after a crash.
 - The file and its name are durable before the log record is written.
@@ -33,6 +36,7 @@ from typing import NamedTuple, Protocol
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, chunk_file_name
+from curve_storage.block.chunkserver.copyset.commands import BlockRange
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
 from curve_storage.block.chunkserver.copyset.entry_effects import changed_blocks, may_interfere
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
@@ -42,10 +46,9 @@ from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.api import Buffer
 from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.payloads import LoadedPayload, reference_of
-from curve_storage.errors import CurveError
+from curve_storage.errors import Corruption, CurveError
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
-from curve_storage.wire.messages import ChunkMeta
 
 MIN_BYTES = 256 * KiB
 """The size from which a write bypasses the WAL. Below it, the additional sync costs more than writing twice."""
@@ -112,78 +115,87 @@ class ExternalPayloads:
         Return None if the rules in the module's docstring do not allow that. The payload then goes to the WAL.
         `unapplied` holds the earlier entries of the log that have not been applied yet.
         """
-        if commands.operation(entry.header) != commands.WRITE:
+        target = commands.parse_written_range(entry.header)
+        if target is None:
             return None
-        meta = commands.parse_chunk_meta(entry.header)
         replica = self._replica
         chunks = replica.chunks
-        if not self._goes_to_chunk_file(meta) or self._is_reserved(meta):
+        sn = replica.layers.sn_of(target.volume)
+        if not (self._is_current(entry.header, target, sn) and self._goes_to_chunk_file(target)):
+            return None
+        if self._is_reserved(target):
             return None
         try:
-            if not self._is_unwritten(meta) or any(may_interfere(other, meta) for other in unapplied):
+            if not self._is_unwritten(target) or any(may_interfere(other, target, sn) for other in unapplied):
                 return None
             # Pinning keeps the file from being recycled. A new chunk gets its file now, unless few are left.
-            if not chunks.pin_file(meta.chunk):
+            if not chunks.pin_file(target.chunk):
                 return None
             # Only the leader serves reads, so only its page cache is worth filling.
             write = ChunkPayloadWrite(
-                chunks.path / chunk_file_name(meta.chunk), meta.offset, entry.payload, direct=not replica.leader
+                chunks.path / chunk_file_name(target.chunk), target.offset, entry.payload, direct=not replica.leader
             )
         except (CurveError, OSError):
             # Applying the entry deals with a full or failed disk.
-            self._release_if_unused(meta.chunk)
+            self._release_if_unused(target.chunk)
             return None
         # The write makes the names of all new files in the directory durable, so later ones need not do so again.
         write.sync_directory = chunks.has_unsynced_names
         chunks.has_unsynced_names = False
-        self._add(entry, meta, write.reference)
+        self._add(entry, target, write.reference)
         return write
 
-    def _goes_to_chunk_file(self, meta: ChunkMeta) -> bool:
+    def _is_current(self, header: bytes, target: BlockRange, sn: int) -> bool:
+        """Return whether a command would write its whole range, and do so without taking a snapshot first."""
+        if commands.operation(header) == commands.WRITE:
+            return commands.parse_chunk_meta(header).sn == sn
+        # A FILL skips the blocks that are restored already.
+        blocks = mask_of(target.offset, target.length)
+        return self._replica.allocations.unrestored.get(target.chunk, 0) & blocks == blocks
+
+    def _goes_to_chunk_file(self, target: BlockRange) -> bool:
         """Return whether a write, unless it is refused, goes to the chunk's own file without waiting for space."""
         replica = self._replica
-        if meta.sn != 0 or meta.volume in replica.layers.volumes:
-            # The volume has had snapshots or is a clone, so the write may go to a separate file for the newer blocks.
+        if not replica.allocations.permits(target.chunk, target.volume):
             return False
-        if not replica.allocations.permits(meta.chunk, meta.volume):
+        if not replica.layers.writes_to_base(target.chunk, target.volume):
             return False
         # These two mean that the disk was full: earlier writes to the chunk wait in memory, or it has no file here.
-        return meta.chunk not in replica.deferred and meta.chunk not in replica.chunks.missing_chunks
+        return target.chunk not in replica.deferred and target.chunk not in replica.chunks.missing_chunks
 
-    def _is_reserved(self, meta: ChunkMeta) -> bool:
+    def _is_reserved(self, target: BlockRange) -> bool:
         reservations: tuple[_PlacedPayload | _DiscardedRange, ...] = (
-            *self.placed.get(meta.chunk, ()),
-            *self._discarded.get(meta.chunk, ()),
+            *self.placed.get(target.chunk, ()),
+            *self._discarded.get(target.chunk, ()),
         )
-        return any(_overlaps(each.offset, each.length, meta) for each in reservations)
+        return any(_overlaps(each.offset, each.length, target) for each in reservations)
 
-    def _is_unwritten(self, meta: ChunkMeta) -> bool:
+    def _is_unwritten(self, target: BlockRange) -> bool:
         # For a closed file, this raises an OSError instead of waiting for the disk, and the payload goes to the WAL.
-        chunk = self._replica.chunks.get(meta.chunk, wait=False)
-        return chunk is None or not chunk.written_mask & mask_of(meta.offset, meta.length)
+        chunk = self._replica.chunks.get(target.chunk, wait=False)
+        return chunk is None or not chunk.written_mask & mask_of(target.offset, target.length)
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
         """Return the mask of the blocks that the entry `other` can change in the file with the payload of `entry`.
 
         The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost.
         """
-        if commands.operation(entry.header) != commands.WRITE:
-            return 0
-        return changed_blocks(other, commands.parse_chunk_meta(entry.header))
+        target = commands.parse_written_range(entry.header)
+        return 0 if target is None else changed_blocks(other, target)
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
         """Reserve again the blocks and files of the log's entries with external payloads, after a restart."""
         chunks = self._replica.chunks
         for entry in entries:
-            meta = commands.parse_chunk_meta(entry.header)
-            self._add(entry, meta, reference_of(entry))
-            chunks.pinned.add(meta.chunk)
+            target = _target_of(entry)
+            self._add(entry, target, reference_of(entry))
+            chunks.pinned.add(target.chunk)
         # Only now is it known which of the files that the checkpoint does not list have payloads. The rest are freed.
         chunks.release_spare_files()
 
-    def _add(self, entry: LogEntry, meta: ChunkMeta, checksums: bytes) -> None:
-        payload = _PlacedPayload(entry.index, entry.term, meta.offset, meta.length, checksums)
-        self.placed.setdefault(meta.chunk, []).append(payload)
+    def _add(self, entry: LogEntry, target: BlockRange, checksums: bytes) -> None:
+        payload = _PlacedPayload(entry.index, entry.term, target.offset, target.length, checksums)
+        self.placed.setdefault(target.chunk, []).append(payload)
 
     # ---- Applying
 
@@ -193,6 +205,14 @@ class ExternalPayloads:
             if each.log_index == index and each.term == term:
                 return each.checksums
         return b""
+
+    def check_placed(self, entry: LogEntry) -> None:
+        if not self.checksums(_target_of(entry).chunk, entry.index, entry.term):
+            raise Corruption(
+                f"cannot apply entry {entry.index}: no chunk file is known to have its external payload",
+                where=str(self._replica.chunks.path),
+                todo="The replica must be rebuilt from its peers",
+            )
 
     def on_applied(self, chunk: int, index: int, term: int) -> None:
         """Release the blocks that were reserved for a write that bypassed the WAL, because it has now been applied."""
@@ -250,42 +270,50 @@ class ExternalPayloads:
 
         Returns:
             The header, the payload, and the mask of the blocks that later entries have changed or that are corrupt. If
-            there are any, the command is an INCOMPLETE_WRITE that omits them, and the follower must get them elsewhere.
+            there are any, the command is an incomplete one that omits them, and the follower must get them elsewhere.
         """
-        meta = commands.parse_chunk_meta(entry.header)
+        target = _target_of(entry)
         expected = reference_of(entry)
         # The replica can be removed during the read.
         replica = self._replica
-        path = replica.chunks.path / chunk_file_name(meta.chunk)
+        path = replica.chunks.path / chunk_file_name(target.chunk)
         loop = asyncio.get_running_loop()
-        data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
-        if wrong and await replica.try_repair(entry.index, meta.chunk, wrong):
-            data, wrong = await loop.run_in_executor(self._io, _read, path, meta, expected)
+        data, wrong = await loop.run_in_executor(self._io, _read, path, target, expected)
+        if wrong and await replica.try_repair(entry.index, target.chunk, wrong):
+            data, wrong = await loop.run_in_executor(self._io, _read, path, target, expected)
         if not wrong:
             return LoadedPayload(entry.header, data, missing_parts=0)
         missing = sum(1 << block for block in wrong)
         view = memoryview(data)
         # The masks count blocks from the start of the chunk, but `data` starts at the first block of the write.
-        intact_blocks = mask_of(meta.offset, meta.length) ^ missing
-        intact = extents(intact_blocks >> (meta.offset // BLOCK_SIZE))
+        intact_blocks = mask_of(target.offset, target.length) ^ missing
+        intact = extents(intact_blocks >> (target.offset // BLOCK_SIZE))
         payload = b"".join([view[at : at + size] for at, size in intact])
-        return LoadedPayload(commands.incomplete_write(meta, missing), payload, missing)
+        return LoadedPayload(commands.incomplete(entry.header, missing), payload, missing)
 
 
-def _read(path: Path, meta: ChunkMeta, expected: bytes) -> tuple[Buffer, list[int]]:
+def _target_of(entry: LogEntry) -> BlockRange:
+    """Return the range of an external entry. Raise NewerVersion if a newer version has placed another command."""
+    target = commands.parse_written_range(entry.header)
+    if target is None:
+        raise commands.unknown_command_error(entry.header)
+    return target
+
+
+def _read(path: Path, target: BlockRange, expected: bytes) -> tuple[Buffer, list[int]]:
     """Read a write's range with blocking I/O. Return the data, and the blocks that lack the `expected` checksums."""
-    first = meta.offset // BLOCK_SIZE
-    count = meta.length // BLOCK_SIZE
+    first = target.offset // BLOCK_SIZE
+    count = target.length // BLOCK_SIZE
     try:
         handle = FileHandle(path)
     except FileNotFoundError:
         return b"", list(range(first, first + count))
     except OSError as error:
         raise disk_failed(error, path) from error
-    data = read_blocking(handle, path, DATA_START + meta.offset, meta.length)
+    data = read_blocking(handle, path, DATA_START + target.offset, target.length)
     pairs = zip(memoryview(block_checksums(data)).cast("I"), memoryview(expected).cast("I"), strict=True)
     return data, [block for block, (found, wanted) in enumerate(pairs, first) if found != wanted]
 
 
-def _overlaps(offset: int, length: int, write: ChunkMeta) -> bool:
+def _overlaps(offset: int, length: int, write: BlockRange) -> bool:
     return offset < write.offset + write.length and write.offset < offset + length

@@ -173,6 +173,28 @@ class LayerTable:
         position = stack.writable(self._retained(stack))
         return stack.layers[position].file if position >= 0 else NEW_LAYER
 
+    def sn_of(self, volume: int) -> int:
+        """Return the snapshot sequence number that a volume's writes must carry, which is 0 before its first cut."""
+        cuts = self.volumes.get(volume)
+        return 0 if cuts is None else cuts.sn
+
+    def writes_to_base(self, chunk: int, volume: int) -> bool:
+        """Return whether all writes to a chunk go to its base, until the volume's next snapshot.
+
+        That holds if the chunk is empty, or if no remaining snapshot sees its base. Writes and discards do not change
+        the answer. For a cloned chunk it would depend on other chunks, so the result is False until the clone ends.
+        """
+        if volume not in self.volumes:
+            return True
+        stack = self.stack(chunk, volume)
+        if stack.origin is not None:
+            return False
+        if not stack.layers:
+            # The first write creates the base, which is born at the present sequence number.
+            return self.last_snapshot(stack) < self.sn_of(volume)
+        base = stack.layers[0]
+        return base.file == chunk and self.last_snapshot(stack) < base.birth
+
     def next_move(self, chunk: int) -> Move | None:
         """Return the blocks that the leader should propose next to merge or flatten a chunk, or None."""
         stack = self.stacks.get(chunk)
@@ -244,11 +266,16 @@ class LayerTable:
 
     def write(self, files: ChunkFiles, chunk: int, volume: int, offset: int, data: Buffer) -> None:
         """Write to a chunk's current contents, adding a file (layer) if a snapshot or clone shares the others."""
+        file = self.record_write(files, chunk, volume, mask_of(offset, len(data)))
+        files.write_file(file, volume, self.volumes[volume].sn, offset, data)
+
+    def record_write(self, files: ChunkFiles, chunk: int, volume: int, blocks: int) -> int:
+        """Change the table as for a write of `blocks`, and return the file in which the caller must store them."""
         stack = self.stack(chunk, volume)
-        blocks = mask_of(offset, len(data))
         position = self._prepare_change(stack)
-        files.write_file(stack.layers[position].file, volume, self.volumes[volume].sn, offset, data)
+        file = stack.layers[position].file
         self._assign(files, stack, position, blocks, data=blocks)
+        return file
 
     def discard(self, files: ChunkFiles, chunk: int, volume: int, blocks: int) -> None:
         """Make blocks read as zeros in a chunk's current contents, without changing its snapshots.

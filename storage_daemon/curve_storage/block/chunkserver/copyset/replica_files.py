@@ -25,6 +25,7 @@ from collections.abc import Collection, Sequence
 from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
+from curve_storage.block.chunkserver.copyset.commands import BlockRange
 from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange, DeferredWrites
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
@@ -37,7 +38,6 @@ from curve_storage.errors import (
     StoreReadOnly,
 )
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
-from curve_storage.wire.messages import ChunkMeta
 
 
 class _AcceptedWrite:
@@ -149,31 +149,31 @@ class ReplicaFiles:
         self.chunks.delete(files)
         self.changes.remove(files)
 
-    def write_external(self, meta: ChunkMeta, checksums: bytes) -> None:
-        """Make the blocks of an external payload visible, which are already in the chunk's file.
+    def write_external(self, write: BlockRange, sn: int, checksums: bytes) -> None:
+        """Make the blocks of an external payload visible, which are already in the chunk's ordinary file.
 
         That only takes storing their checksums. The queued writes go first, because they precede this one in the log.
         """
         self.flush_applied()
-        chunk = self.chunks.for_write(meta.chunk, meta.volume, meta.sn)
+        chunk = self.chunks.for_write(write.chunk, write.volume, sn)
         if chunk is None:
             # This is a replay on a full disk, and a later entry had already deleted the file. The payload went with it,
             # so the write is deferred as one whose contents are unknown.
-            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, meta.offset, meta.length, b""))
+            self._write_or_defer(write.chunk, ChunkChange(write.volume, sn, write.offset, write.length, b""))
             return
-        self.changes.record(meta.chunk, self.applied + 1, meta.offset, meta.length)
-        chunk.set_checksums(meta.offset, checksums)
+        self.changes.record(write.chunk, self.applied + 1, write.offset, write.length)
+        chunk.set_checksums(write.offset, checksums)
 
-    def write_incomplete(self, meta: ChunkMeta, missing: int, payload: memoryview) -> None:
+    def write_incomplete(self, write: BlockRange, sn: int, missing: int, payload: memoryview) -> None:
         """Apply a write of which the leader no longer had all blocks. `missing` has a bit for each one that it omitted.
 
         Those are marked as bad. Either a later entry overwrites them, or they are repaired from a third replica.
         """
-        for offset, length in extents_of(mask_of(meta.offset, meta.length) ^ missing):
-            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, offset, length, payload[:length]))
+        for offset, length in extents_of(mask_of(write.offset, write.length) ^ missing):
+            self._write_or_defer(write.chunk, ChunkChange(write.volume, sn, offset, length, payload[:length]))
             payload = payload[length:]
         for offset, length in extents_of(missing):
-            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, offset, length, b""))
+            self._write_or_defer(write.chunk, ChunkChange(write.volume, sn, offset, length, b""))
 
     def _still_empty(self) -> set[int]:
         """Return the chunks that were emptied by discards and have not been written since."""

@@ -21,6 +21,7 @@ from typing import Final
 from curve_storage.block.chunkserver.copyset import commands, layer_commands
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
+from curve_storage.block.chunkserver.copyset.commands import BlockRange
 from curve_storage.block.chunkserver.copyset.holds import HeldResult, WriteHolds
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
@@ -91,8 +92,8 @@ class ReplicatedState:
             return self._fence(header)
         if op == commands.DELETE_VOLUME:
             return self._delete_volume(files, header, payload)
-        if op == commands.FILL:
-            return self._fill(files, header, payload)
+        if op == commands.FILL or op == commands.INCOMPLETE_FILL:
+            return self._fill(files, index, term, header, payload)
         if op == commands.ALLOCATE or op == commands.ALLOCATE_UNRESTORED:
             self._allocate(header, payload, is_unrestored=op == commands.ALLOCATE_UNRESTORED)
             return None
@@ -130,7 +131,7 @@ class ReplicatedState:
         files.flush_applied()
         if op == commands.INCOMPLETE_WRITE:
             # A leader sends this in place of an old WRITE if it no longer has all of its blocks.
-            files.write_incomplete(meta, commands.parse_missing_blocks(header), payload)
+            self._write_incomplete(files, _range_of(meta), header, payload)
             return None
         offset, length = (0, CHUNK_SIZE) if op == commands.DELETE else (meta.offset, meta.length)
         if layered:
@@ -149,18 +150,32 @@ class ReplicatedState:
         """
         payloads = files.payloads
         if payloads.placed and (checksums := payloads.checksums(meta.chunk, index, term)):
-            files.write_external(meta, checksums)
-            payloads.on_applied(meta.chunk, index, term)
-        elif not payload:
-            raise Corruption(
-                f"cannot apply entry {index}: no chunk file is known to have its external payload",
-                where=str(files.path),
-                todo="The replica must be rebuilt from its peers",
-            )
+            self._write_external(files, index, term, _range_of(meta), checksums)
         elif layered:
             self.layers.write(files, meta.chunk, meta.volume, meta.offset, payload)
         else:
             files.write_file(meta.chunk, meta.volume, meta.sn, meta.offset, payload)
+
+    def _write_external(self, files: ReplicaFiles, index: int, term: int, write: BlockRange, checksums: bytes) -> None:
+        sn = self._record_base_write(files, write)
+        files.write_external(write, sn, checksums)
+        files.payloads.on_applied(write.chunk, index, term)
+
+    def _write_incomplete(self, files: ReplicaFiles, write: BlockRange, header: bytes, payload: memoryview) -> None:
+        sn = self._record_base_write(files, write)
+        files.write_incomplete(write, sn, commands.parse_missing_blocks(header), payload)
+
+    def _record_base_write(self, files: ReplicaFiles, write: BlockRange) -> int:
+        """Enter a write whose payload was external, here or on the leader, in the layer table. Return its `sn`.
+
+        A payload becomes external only if it is certain to go to the chunk's ordinary file. Should that ever be wrong,
+        the replica stops rather than change a snapshot.
+        """
+        if write.volume in self.layers.volumes:
+            file = self.layers.record_write(files, write.chunk, write.volume, mask_of(write.offset, write.length))
+            if file != write.chunk:
+                raise _misplaced_payload_error(files, f"a snapshot has frozen the file of chunk {write.chunk}")
+        return self.layers.sn_of(write.volume)
 
     def _write_vector(
         self, files: ReplicaFiles, meta: VectorMeta, extents: list[Extent], payload: memoryview
@@ -278,12 +293,25 @@ class ReplicatedState:
         self.key_records.pop(volume, None)
         return None
 
-    def _fill(self, files: ReplicaFiles, header: bytes, payload: memoryview) -> CurveError | None:
+    def _fill(
+        self, files: ReplicaFiles, index: int, term: int, header: bytes, payload: memoryview
+    ) -> CurveError | None:
         """Write data from a backup to those blocks of a range that are still unrestored."""
-        volume, chunk, offset, length = commands.parse_fill(header)
+        write = commands.parse_fill(header)
+        volume, chunk, offset, length = write
         if not self.allocations.permits(chunk, volume):
             return not_allocated_error(chunk, volume)
         blocks = self.allocations.mark_restored(chunk, offset, length)
+        checksums = files.payloads.checksums(chunk, index, term)
+        if checksums or commands.operation(header) == commands.INCOMPLETE_FILL:
+            # The payload was external, here or on the leader, which requires that the whole range is unrestored.
+            if blocks != mask_of(offset, length):
+                raise _misplaced_payload_error(files, f"some of its blocks in chunk {chunk} are restored already")
+            if checksums:
+                self._write_external(files, index, term, write, checksums)
+            else:
+                self._write_incomplete(files, write, header, payload)
+            return None
         if not len(payload):
             # This stands for zeros. Unrestored blocks were never written, so they are zeros already.
             return None
@@ -294,6 +322,18 @@ class ReplicatedState:
             else:
                 files.write_file(chunk, volume, 0, start, data)
         return None
+
+
+def _range_of(meta: ChunkMeta) -> BlockRange:
+    return BlockRange(meta.volume, meta.chunk, meta.offset, meta.length)
+
+
+def _misplaced_payload_error(files: ReplicaFiles, reason: str) -> Corruption:
+    return Corruption(
+        f"cannot apply the external payload of entry {files.applied + 1}: {reason}",
+        where=str(files.path),
+        todo="The replica must be rebuilt from its peers",
+    )
 
 
 def not_allocated_error(chunk: int, volume: int) -> PermissionDenied:

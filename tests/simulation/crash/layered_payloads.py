@@ -1,0 +1,158 @@
+"""The crash sweep with writes that bypass the WAL, on volumes that have snapshots and clones and are being restored."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import dataclass, replace
+from typing import Any
+
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire.messages import ChunkMeta
+from curve_storage.wire.snapshots import CutRequest
+from tests.simulation.crash import crash_sweep
+from tests.simulation.crash.member import GROUP, MEMBERS, Machine, Member, SweepOs, mounted
+from tests.simulation.crash.model import SPAN, Command
+from tests.simulation.crash.snapshots import SnapshotState, SnapshotWorkload, encoded
+
+_RANGE = 3 * BLOCK_SIZE
+_RANGES = 3
+"""The workload uses few ranges of each chunk, so that its commands often meet."""
+_MAX_CHUNKS = 14
+"""The workload stops adding empty chunks at this number, because the disk has few files."""
+placed: Counter[str] = Counter()
+"""How many payloads of each kind have bypassed the WAL in the sweeps of this process."""
+
+
+@dataclass
+class Fill(Command):
+    """Data from a backup for the range in `meta`."""
+
+
+@dataclass
+class RestoreState(SnapshotState):
+    """The expected state, including the (chunk, block) pairs that no longer wait for data from the backup."""
+
+    restored: frozenset[tuple[int, int]] = frozenset()
+
+    def after(self, command: Command) -> tuple[Any, str]:
+        meta = command.meta
+        if meta is None:
+            return super().after(command)
+        first = meta.offset // BLOCK_SIZE
+        blocks = [(meta.chunk, block) for block in range(first, min(first + meta.length // BLOCK_SIZE, SPAN))]
+        if isinstance(command, Fill):
+            new = {at: number for at, number in zip(blocks, command.numbers, strict=True) if at not in self.restored}
+            state = self._noting(replace(self, blocks=self.blocks | new), meta.chunk, self.sn[meta.volume])
+            verdict = "apply"
+        else:
+            state, verdict = super().after(command)
+        if verdict == "apply":
+            state = replace(state, restored=self.restored.union(blocks))
+        return state, verdict
+
+
+class LayeredPayloadWorkload(SnapshotWorkload):
+    """Mixes large writes and fills, often to empty chunks, into the commands for snapshots."""
+
+    def __init__(self, rng: random.Random, os: SweepOs) -> None:
+        super().__init__(rng, os)
+        self.states[0, 0] = RestoreState()
+        self.clients.is_restoring = True
+        # The external entries as the replica would have sent them most recently, by (index, term).
+        self._resent: dict[tuple[int, int], LogEntry] = {}
+
+    def command(self, before: Any) -> Command:
+        rng = self.rng
+        kind = rng.random()
+        volume = rng.choice((5, 5, 6))
+        sn = before.sn[volume]
+        if kind < (0.3 if self._queued else 0.15):
+            return super().command(before)
+        if kind > 0.88 and before.live(volume):
+            # The last snapshot is deleted, as after a backup.
+            return encoded(CutRequest(GROUP, volume, next(self._numbers), sn, []))
+        meta = self._next_meta(volume, sn)
+        action = rng.random()
+        if action < 0.3:
+            return self.make_fill(meta)
+        if action < 0.38:
+            # The writer has learned of a snapshot from another copyset.
+            return self.clients.write(meta._replace(sn=sn + 1, length=rng.choice((BLOCK_SIZE, _RANGE))))
+        if action < 0.46:
+            return self.clients.write(meta._replace(length=BLOCK_SIZE))
+        if action < 0.85:
+            return self.clients.write(meta)
+        return Command(commands.DISCARD_PREFIX + meta.pack(), b"", meta)
+
+    def make_fill(self, meta: ChunkMeta) -> Fill:
+        write = self.clients.write(meta)
+        return Fill(
+            commands.fill(meta.volume, meta.chunk, meta.offset, meta.length), write.payload, meta, write.numbers
+        )
+
+    def _next_meta(self, volume: int, sn: int) -> ChunkMeta:
+        """Return the header of the volume's next request, which now and then moves on to an empty chunk."""
+        clients = self.clients
+        chunks = clients.chunks[volume]
+        if self.rng.random() < 0.15 and len(self._owners) < _MAX_CHUNKS:
+            chunks.append(self._spare[volume].pop(0))
+            self._owners[chunks[-1]] = volume
+        clients.seq[volume] += 1
+        seq = clients.seq[volume]
+        epoch, generation = clients.writer[volume]
+        chunk = self.rng.choice(chunks[-3:])
+        offset = self.rng.randrange(_RANGES) * _RANGE
+        return ChunkMeta(GROUP, chunk, volume, epoch, generation, offset, _RANGE, sn, seq, max(1, seq - 3))
+
+    async def step(self) -> None:
+        if self.rng.random() < 0.35 and self.commit < self.sent:
+            # A heartbeat commits everything, so that no unapplied command keeps the next payloads in the WAL.
+            self.commit = self.sent
+            self.send(self.sent + 1, self.sent)
+        await super().step()
+        await self.load_external_entries()
+
+    async def load_external_entries(self) -> None:
+        for entry in self.member.log.groups[GROUP].external_entries(0):
+            header, payload, _ = await self.member.machine.payloads.load(entry)
+            self._resent[entry.index, entry.term] = LogEntry(entry.index, entry.term, COMMAND, header, bytes(payload))
+
+    def send(self, first: int, last: int) -> None:
+        super().send(first, last)
+        copyset = self.member.machine
+        for entry in self.entries[first - 1 : last]:
+            target = commands.parse_written_range(entry.header)
+            if target is not None and copyset.payloads.checksums(target.chunk, entry.index, entry.term):
+                if commands.operation(entry.header) == commands.FILL:
+                    placed["fills"] += 1
+                if target.volume in copyset.layers.volumes:
+                    placed["beside snapshots" if copyset.layers.volumes[target.volume].live else "after snapshots"] += 1
+
+    async def run(self, steps: int) -> None:
+        await super().run(steps)
+        await self.check_late_follower()
+
+    async def check_late_follower(self) -> None:
+        """Require that a new replica reaches the model's state from the commands that this one would send as leader."""
+        entries = [self._resent.get((entry.index, entry.term), entry) for entry in self.entries]
+        placed["incomplete"] += sum(
+            sent.header != entry.header for sent, entry in zip(entries, self.entries, strict=True)
+        )
+        machine = Machine("peer")
+        mounted(machine)
+        with self.at(machine):
+            follower = Member("peer", 3)
+            await follower.begin()
+            follower.copysets.create(GROUP, MEMBERS, follower)  # type: ignore[arg-type]
+            for entry in entries:
+                follower.machine.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+                follower.machine.flush_applied()
+            self._compare(follower.machine, self.states[self.position(len(entries))])  # type: ignore[arg-type]
+
+
+def sweep(seed: int, steps: int = 60, every: int = 17) -> int:
+    """Run `crash_sweep.sweep` with this workload."""
+    return crash_sweep.sweep(seed, steps, every, LayeredPayloadWorkload)
