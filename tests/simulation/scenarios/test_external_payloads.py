@@ -511,9 +511,9 @@ def test_incomplete_write_takes_its_blocks_from_the_layer_of_a_deleted_snapshot(
         follower.write_with(1, 3, 3)
         follower.write_with(1, 4, 1)
         assert follower.member.placed == 1
-        await follower.crash()
         await follower.load_external_entries()
         await follower.check_late_follower()
+        await follower.crash()
 
     on_one_replica(scenario, LayeredReplica)
 
