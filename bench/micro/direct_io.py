@@ -1,7 +1,8 @@
 """Compare the CPU time of buffered and direct large writes: `python -m bench.micro.direct_io`.
 
-External payloads go to new chunk files, which are not in the page cache. The write-ahead log (WAL) instead overwrites
-cached segments, and would have to copy each batch into an aligned buffer to use direct I/O.
+External payloads go to new chunk files, which are not in the page cache. Overwrites are synced later, and their blocks
+may or may not be cached. The write-ahead log (WAL) overwrites cached segments. To use direct I/O, it would have to copy
+each batch into an aligned buffer, or pad its records so that each payload starts on a page.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ import os
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE, FileHandle, write_buffered
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.wal.disk import RealDisk
-from curve_storage.units import CHUNK_SIZE, MiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 OFFSETS = range(0, CHUNK_SIZE, MiB)
 
@@ -34,6 +37,49 @@ def write_chunk(directory: Path, data: memoryview, direct: bool) -> float:
         write.sync()
     taken = time.process_time() - started
     path.unlink()
+    return taken
+
+
+def overwrite_chunk(directory: Path, data: memoryview, direct: bool, *, is_cached: bool) -> float:
+    """Return the CPU seconds for overwriting a chunk file and syncing it once, as a checkpoint does."""
+    path = directory / "chunk"
+    path.touch()
+    handle = FileHandle(path)
+    direct_handle = FileHandle(path, os.O_DIRECT)
+    write_buffered(handle.fd, bytes(FILE_SIZE), 0)
+    os.fdatasync(handle.fd)
+    if not is_cached:
+        os.posix_fadvise(handle.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+    started = time.process_time()
+    for offset in OFFSETS:
+        if direct:
+            os.pwrite(direct_handle.fd, data, DATA_START + offset)
+        else:
+            write_buffered(handle.fd, data, DATA_START + offset)
+    os.fdatasync(handle.fd)
+    taken = time.process_time() - started
+    path.unlink()
+    return taken
+
+
+def write_padded_log(directory: Path, data: memoryview, direct: bool) -> float:
+    """Return the CPU seconds for writing as much to a WAL segment, with a page of headers before each payload."""
+    headers = bytes(BLOCK_SIZE)
+    stride = len(headers) + len(data)
+    segment = RealDisk(directory).create("segment", len(OFFSETS) * stride)
+    direct_handle = FileHandle(directory / "segment", os.O_DIRECT)
+    if direct:
+        segment.sync_and_drop_cache()
+    started = time.process_time()
+    for offset in range(0, len(OFFSETS) * stride, stride):
+        if direct:
+            os.pwrite(direct_handle.fd, data, offset + len(headers))
+            segment.write(offset, [headers])
+            segment.sync()
+        else:
+            segment.write_synced(offset, [headers, data])
+    taken = time.process_time() - started
+    segment.close()
     return taken
 
 
@@ -58,6 +104,15 @@ def write_log(directory: Path, data: memoryview, direct: bool) -> float:
     return taken
 
 
+JOBS: dict[str, Callable[[Path, memoryview, bool], float]] = {
+    "new chunk file": write_chunk,
+    "overwrite, cached": partial(overwrite_chunk, is_cached=True),
+    "overwrite, not cached": partial(overwrite_chunk, is_cached=False),
+    "WAL, copied": write_log,
+    "WAL, padded": write_padded_log,
+}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.micro.direct_io", description=__doc__)
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="a directory on the disk to measure")
@@ -66,7 +121,7 @@ def main() -> None:
     data = memoryview(mmap.mmap(-1, MiB))
     data[:] = os.urandom(MiB)
     with tempfile.TemporaryDirectory(dir=arguments.dir) as name:
-        for title, write in (("chunk file", write_chunk), ("WAL", write_log)):
+        for title, write in JOBS.items():
             rounds = [[write(Path(name), data, direct) for direct in (False, True)] for _ in range(arguments.rounds)]
             buffered, direct = (statistics.median(each) * 1000 / len(OFFSETS) for each in zip(*rounds, strict=True))
             print(f"{title}: {buffered:.2f} ms of CPU time per MiB buffered, {direct:.2f} direct")
