@@ -89,7 +89,7 @@ class FileOpener:
         elif op == commands.WRITE or op == commands.DISCARD or op == commands.INCOMPLETE_WRITE:
             meta = commands.parse_chunk_meta(header)
             files = [self._file_for_write(meta.chunk, meta.volume)]
-        elif op == commands.FILL:
+        elif op == commands.FILL or op == commands.INCOMPLETE_FILL:
             volume, chunk, _offset, _length = commands.parse_fill(header)
             files = [self._file_for_write(chunk, volume)]
         elif op == commands.MOVE:
