@@ -23,13 +23,14 @@ from setuptools.command.build_py import build_py
 HOT = {
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_replies nbd_server volume_file",
-    "block.chunkserver": "handler_context read_handlers service statistics ticket_revocations ticket_service"
-    " write_handlers",
+    "block.chunkserver": "handler_context read_handlers replica_read_handlers service statistics ticket_revocations"
+    " ticket_service write_handlers",
     "block.chunkserver.copyset": "allocations chunk_directory commands file_opener layer_stack layer_table missing_data"
     " open_files replica_files replicated_state state_machine writer_table",
     "block.chunkserver.disk": "block_bitmap chunk_file crc_combine",
     "block.chunkserver.integrity": "layered_read verified_read",
-    "block.client": "batching data_path range_lock segment_map split throttle volume",
+    "block.client": "batching data_path nearest_reads range_lock read_index replica_speed segment_map split throttle"
+    " volume",
     "client": "copyset_client peer_health sequence token_bucket",
     "consensus": "api config entry",
     "consensus.host": "codec context disk_watchdog flush_scheduler metrics peers proposal_limits raft_host ticker"

@@ -1,6 +1,6 @@
 """Chaos test: inject process, network and disk faults into a local cluster under verified load.
 
-`plan` derives a fault schedule from a seed. `environment` starts a playground cluster in network namespaces (`network`)
+`plan` derives a fault schedule from a seed. `environment` starts a playground cluster in network namespaces
 and on fault-injecting disks (`disks`), and `faults` carries out the schedule. Meanwhile `workloads` keeps writing and
 verifying data. At the end `run` compares every acknowledged write, and the replicas of every chunk.
 

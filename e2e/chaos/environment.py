@@ -30,8 +30,8 @@ from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB
 from curve_storage.volumehost.ipc import packet
-from e2e.chaos import network
 from testkit.disks.faulty_disk import SIZE, Disk
+from testkit.playground import network
 
 CHUNKSERVERS = ("chunkserver1", "chunkserver2", "chunkserver3")
 METADATA = ("etcd", "mds1", "mds2", "mds3")

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground.processes import ProcessIdentity, is_alive, send
 from curve_storage.units import parse_size
-from e2e.chaos import network
 from e2e.chaos.environment import CHUNKSERVERS, FILESYSTEM, METADATA, ChaosEnvironment
 from e2e.chaos.plan import Action, Domain, Fault
+from testkit.playground import network
 
 # Timeouts in seconds. They are far above what an idle machine needs, because the machine may be busy with other work.
 # Time allowed for recovery from an earlier fault before the next one is skipped.

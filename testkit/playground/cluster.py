@@ -22,6 +22,7 @@ from pathlib import Path
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
+from curve_storage.playground.state import Place
 from curve_storage.startup.tls_mode import TlsMode
 from testkit.playground import proc_stats
 
@@ -173,6 +174,7 @@ def benchmark_cluster(
     tls: TlsMode = TlsMode.ENCRYPT,
     environment: Mapping[str, str] | None = None,
     suffix: str = "",
+    places: Mapping[str, Place] | None = None,
 ) -> Iterator[BenchmarkCluster]:
     """Run a healthy three-chunkserver cluster in `directory`/playground`suffix` for the duration of the block.
 
@@ -191,6 +193,7 @@ def benchmark_cluster(
         files=metaservers > 0,
         metaservers=metaservers,
         local_pools=local_pools,
+        places=places,
     )
     try:
         with _starting:

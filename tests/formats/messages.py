@@ -39,7 +39,7 @@ from curve_storage.fs.metaserver.raft_snapshot import DATABASE, ReplicaSink, Rep
 from curve_storage.mds.state import records
 from curve_storage.snapshotclone.store.metadata_store import MetadataStore
 from curve_storage.units import MiB
-from curve_storage.wire import frame, messages, status, tickets, token
+from curve_storage.wire import frame, messages, replica_reads, status, tickets, token
 from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from tests.formats.clusters import MASTER_KEYS
@@ -324,7 +324,21 @@ class SupportBundle(Sample):
         assert bundle.read_bundle(directory / "bundle.tar.gz") == self._STATES
 
 
+class ReplicaReads(Sample):
+    """The start of a read from the nearest replica, and the reply with that replica's stamp."""
+
+    covers = ("wire.replica_reads",)
+
+    def write(self, directory: Path) -> None:
+        (directory / "request").write_bytes(replica_reads.REPLICA_READ_PREFIX.pack(1, 2))
+        (directory / "reply").write_bytes(replica_reads.STAMP.pack(3))
+
+    def check(self, directory: Path) -> None:
+        assert replica_reads.REPLICA_READ_PREFIX.unpack((directory / "request").read_bytes()) == (1, 2)
+        assert replica_reads.STAMP.unpack((directory / "reply").read_bytes()) == (3,)
+
+
 SAMPLES = (
-    Frames(), ChunkserverCommands(), RaftSnapshots(), Credentials(), MetadataBackups(), KubernetesNames(),
-    SupportBundle(),
+    Frames(), ChunkserverCommands(), RaftSnapshots(), Credentials(), ReplicaReads(), MetadataBackups(),
+    KubernetesNames(), SupportBundle(),
 )  # fmt: skip

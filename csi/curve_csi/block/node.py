@@ -284,6 +284,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: Any) -> csi.NodeGetInfoResponse:
         labels = await self._nodes.labels(self._node)
+        # The kubelet calls this whenever the plugin registers, which it does after a start and after a change of zone.
+        self._stager.zone = labels.get(topology.ZONE, "")
         named = topology.segments(labels, self._driver, self._node if self._local_volumes else "")
         return csi.NodeGetInfoResponse(
             node_id=self._node,

@@ -77,6 +77,8 @@ class Stager:
     def __init__(self, volumes: VolumeHostClient, devices: DeviceHolder) -> None:
         self._host = volumes
         self._devices = devices
+        self.zone = ""
+        """The zone of this node, in which the reads of its volumes stay if possible."""
 
     async def attach_and_stage(
         self, request: Staging, staging: str, capability: csi.VolumeCapability, report_step: Callable[[str], None]
@@ -99,7 +101,7 @@ class Stager:
             )
         if (old := await self._host.find(number)) is not None and (defect := find_defect(old, epoch)):
             await self._remove_dead(old, defect, staging, request.volume_id, block=block)
-        attachment = await self._host.attach(number, int(epoch), read_only, shared)
+        attachment = await self._host.attach(number, int(epoch), read_only, shared, self.zone)
         if not block:
             try:
                 await self._stage(attachment, staging, capability, request, report_step)

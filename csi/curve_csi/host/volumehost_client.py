@@ -50,9 +50,11 @@ class VolumeHostClient:
                     raise error from None
             await asyncio.sleep(RETRY_INTERVAL)
 
-    async def attach(self, volume_id: int, epoch: int, read_only: bool, shared: bool = False) -> host.Attachment:
+    async def attach(
+        self, volume_id: int, epoch: int, read_only: bool, shared: bool = False, zone: str = ""
+    ) -> host.Attachment:
         request = host.AttachRequest(
-            volume_id=volume_id, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP, shared=shared
+            volume_id=volume_id, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP, shared=shared, zone=zone
         )
         reply = await self._call(self._stub.Attach, request, ATTACH_TIMEOUT)
         return reply.attachment

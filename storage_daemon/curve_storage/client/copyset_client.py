@@ -240,12 +240,16 @@ class CopysetClient:
             found = self._routes[group] = self._router.route(group)
         return found
 
+    def refresh_route(self, route: Route) -> asyncio.Task[None]:
+        """Return a task that updates a copyset's members and leader. See `Router.search`."""
+        return self._router.search(route, self._pool)
+
     def choose_target(self, pending: PendingRequest) -> bool:
         """Choose the member to send the request to. Return False if the copyset's members are not known yet."""
         pending.member_id, pending.address = pending.route.target(self._health)
         return pending.member_id != 0
 
-    def _channel(self, address: str) -> Channel:
+    def channel(self, address: str) -> Channel:
         channel = self._channels.get(address)
         if channel is None:
             channel = self._channels[address] = self._pool.channel(address)
@@ -297,7 +301,7 @@ class CopysetClient:
         pending.sent_at = self._monotonic()
         pending.future = outcome = ReplyCallback(on_outcome)
         self._pending[pending] = None
-        self._channel(pending.address).begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome, flush=flush)
+        self.channel(pending.address).begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome, flush=flush)
         if not flush:
             self._unflushed[pending.address] = None
 
@@ -348,7 +352,7 @@ class CopysetClient:
                 generation = session.generation
                 meta = pack(generation, last_error)
                 pending.sent_at = self._monotonic()
-                channel = self._channel(pending.address)
+                channel = self.channel(pending.address)
                 pending.future = future = channel.call(kind, meta, payload, timeout=self._attempt_timeout(pending))
                 channel.flush()
                 try:

@@ -32,6 +32,10 @@ REFRESH_TIMEOUT = 2.0
 REFRESH_INTERVAL = 1.0
 """The minimum seconds between requests to the MDS for one copyset's members."""
 
+DISTANCES = ("node", "zone", "remote")
+"""The names of a server's distances from a client, nearest first. A distance is a position in this list."""
+SAME_NODE, SAME_ZONE, REMOTE = range(len(DISTANCES))
+
 
 class LeaderReply(msgspec.Struct):
     """A member's reply to GET_LEADER: the leader's ID, or 0 if unknown, and the member's Raft term."""
@@ -43,14 +47,16 @@ class LeaderReply(msgspec.Struct):
 class Route:
     """The cached state of one copyset.
 
-    `members` maps member IDs to host:port addresses. `leader` is 0 if the leader is unknown.
+    `members` maps member IDs to host:port addresses. `leader` is 0 if the leader is unknown. `near` has the distances
+    of the members that are not REMOTE.
     """
 
-    __slots__ = ("_round_robin", "group", "leader", "members", "refreshed_at", "search", "term")
+    __slots__ = ("_round_robin", "group", "leader", "members", "near", "refreshed_at", "search", "term")
 
     def __init__(self, group: int) -> None:
         self.group = group
         self.members: dict[int, str] = {}
+        self.near: dict[int, int] = {}
         self.leader = 0
         self.term = 0
         self.refreshed_at = float("-inf")
@@ -74,6 +80,19 @@ class Route:
         self._round_robin += 1
         return candidates[self._round_robin % len(candidates)]
 
+    def distance_of(self, member_id: int) -> int:
+        return self.near.get(member_id, REMOTE)
+
+    def nearer_than_leader(self) -> int:
+        """Return the ID of the nearest member, or 0 if none is nearer than the leader."""
+        nearest = 0
+        shortest = self.near.get(self.leader, REMOTE)
+        for member_id, distance in self.near.items():
+            if distance < shortest:
+                nearest = member_id
+                shortest = distance
+        return nearest
+
     def __str__(self) -> str:
         pool, copyset = split_group(self.group)
         return f"copyset {pool}/{copyset}"
@@ -83,11 +102,15 @@ class Router:
     """The routes to all copysets that a process uses.
 
     The callbacks in `on_change` receive every route whose leader or members have changed. `client` is the name of this
-    process.
+    process, and `node` and `zone` say where it runs, if that is known.
     """
 
-    def __init__(self, mds: MdsClient, health: PeerHealth, clock: Clock, client: str) -> None:
+    def __init__(
+        self, mds: MdsClient, health: PeerHealth, clock: Clock, client: str, *, node: str = "", zone: str = ""
+    ) -> None:
         self._mds = mds
+        self._node = node
+        self._zone = zone
         self.health = health
         self.reachability = ReachabilityReporter(client, health, clock)
         self._clock = clock
@@ -122,15 +145,21 @@ class Router:
         """Fetch the copyset's members from the MDS. Raise CurveError if the MDS does not reply in time."""
         route.refreshed_at = self._clock.monotonic()
         pool_id, copyset_id = split_group(route.group)
-        reply = await self._mds.topology.GetCopysets(
-            mds_pb2.GetCopysetsRequest(pool_id=pool_id, copyset_ids=[copyset_id]), timeout=REFRESH_TIMEOUT
+        request = mds_pb2.GetCopysetsRequest(
+            pool_id=pool_id, copyset_ids=[copyset_id], node=self._node, zone=self._zone
         )
+        reply = await self._mds.topology.GetCopysets(request, timeout=REFRESH_TIMEOUT)
         for copyset in reply.copysets:
             members = {m.chunkserver_id: m.address for m in copyset.members if m.address}
             if not members:
                 continue
             before = route.members
             route.members = members
+            route.near = {
+                m.chunkserver_id: SAME_NODE if m.same_node else SAME_ZONE
+                for m in copyset.members
+                if m.address and (m.same_node or m.same_zone)
+            }
             if route.leader not in members:
                 route.leader = copyset.leader if copyset.leader in members else 0
             for member_id, address in members.items():

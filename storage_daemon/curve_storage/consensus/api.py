@@ -280,6 +280,22 @@ class ConsensusHost(Protocol):
         """Return whether the leader lease allows a read from applied state without contacting other members."""
         ...
 
+    def has_unapplied_commits(self, group: int) -> bool:
+        """Return whether this member knows of committed entries that it has not applied, although others may have."""
+        ...
+
+    def is_intact(self, group: int) -> bool:
+        """Return whether the local replica is running, and is neither damaged nor installing a Raft snapshot."""
+        ...
+
+    def announce_commit(self, group: int, member_id: int) -> None:
+        """Tell a follower the commit index now, instead of with the next message. Only the leader does anything."""
+        ...
+
+    def seconds_since_other_leader(self, group: int) -> float:
+        """Return for how long this member has led the group: 0 if it does not, and infinity in the first term."""
+        ...
+
     def read_barrier(self, group: int) -> Awaitable[None]:
         """Wait until the local state machine has applied every committed write, so that reads of it are linearizable.
 

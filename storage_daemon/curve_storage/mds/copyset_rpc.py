@@ -32,6 +32,7 @@ from curve_storage.errors import (
 )
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
+from curve_storage.wire.replica_reads import FenceReply
 
 MAX_CONCURRENT_CALLS = 64
 ATTEMPT_TIMEOUT = 2.0
@@ -115,6 +116,8 @@ class CopysetCaller:
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
         """Make each copyset commit the volume's new epoch, so that it rejects writers with an older one.
 
+        Such a writer can still read from a follower while it has a read lease, so this also waits until those expire.
+
         Raises:
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
@@ -124,6 +127,8 @@ class CopysetCaller:
         )
         failed = [(key, e) for key, e in zip(copysets, results, strict=True) if isinstance(e, BaseException)]
         if not failed:
+            if lease_seconds := max((each for each in results if isinstance(each, float)), default=0.0):
+                await asyncio.sleep(lease_seconds)
             return
         for _, error in failed:
             if not isinstance(error, Unavailable):
@@ -137,10 +142,12 @@ class CopysetCaller:
             todo="Start the chunkservers that `curve status` reports as down, then retry the request",
         )
 
-    async def _fence_one(self, volume: int, epoch: int, key: CopysetKey, deadline: float) -> None:
+    async def _fence_one(self, volume: int, epoch: int, key: CopysetKey, deadline: float) -> float:
+        """Fence one copyset, and return the seconds for which the previous writer may still have a read lease on it."""
         meta = msgspec.msgpack.encode({"group": group_id(*key), "volume": volume, "epoch": epoch})
         async with self._slot(key):
-            await self.call(key, MessageType.FENCE, meta, deadline)
+            reply = await self.call(key, MessageType.FENCE, meta, deadline)
+        return msgspec.msgpack.decode(reply, type=FenceReply).lease_seconds if reply else 0.0
 
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
         """Delete these chunks of a removed volume from a copyset."""

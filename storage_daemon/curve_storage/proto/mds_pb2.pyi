@@ -2165,17 +2165,24 @@ class CopysetMember(_message.Message):
 
     CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
+    SAME_NODE_FIELD_NUMBER: _builtins.int
+    SAME_ZONE_FIELD_NUMBER: _builtins.int
     chunkserver_id: _builtins.int
     address: _builtins.str
+    same_node: _builtins.bool
+    """How near it is to the node in a GetCopysetsRequest."""
+    same_zone: _builtins.bool
     def __init__(
         self,
         *,
         chunkserver_id: _builtins.int = ...,
         address: _builtins.str = ...,
+        same_node: _builtins.bool = ...,
+        same_zone: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "chunkserver_id", b"chunkserver_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "chunkserver_id", b"chunkserver_id", "same_node", b"same_node", "same_zone", b"same_zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2229,7 +2236,13 @@ class GetCopysetsRequest(_message.Message):
 
     POOL_ID_FIELD_NUMBER: _builtins.int
     COPYSET_IDS_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
     pool_id: _builtins.int
+    node: _builtins.str
+    """The client's node, if it wants to know which members are near."""
+    zone: _builtins.str
+    """That node's zone, if known. It counts only if the node has no chunkserver."""
     @_builtins.property
     def copyset_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """If empty, all copysets of the pool."""
@@ -2239,10 +2252,12 @@ class GetCopysetsRequest(_message.Message):
         *,
         pool_id: _builtins.int = ...,
         copyset_ids: _abc.Iterable[_builtins.int] | None = ...,
+        node: _builtins.str = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copyset_ids", b"copyset_ids", "pool_id", b"pool_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copyset_ids", b"copyset_ids", "node", b"node", "pool_id", b"pool_id", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,53 +24,53 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$curve_storage/proto/volumehost.proto\x12\x13\x63urve.volumehost.v1\"\x91\x01\n\rAttachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\x12\x0e\n\x06shared\x18\x06 \x01(\x08\"\xd7\x02\n\nAttachment\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\x12\x0e\n\x06\x64\x65vice\x18\x06 \x01(\t\x12\x12\n\nnbd_socket\x18\x07 \x01(\t\x12\x14\n\x0c\x62\x61\x63king_file\x18\x08 \x01(\t\x12\x0c\n\x04size\x18\t \x01(\x04\x12\x0b\n\x03pid\x18\n \x01(\r\x12\x11\n\ttakeovers\x18\x0b \x01(\r\x12\x0f\n\x07version\x18\x0c \x01(\t\x12+\n\x06health\x18\r \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\x0e \x01(\t\x12\x10\n\x08warnings\x18\x0f \x03(\t\x12\x0e\n\x06shared\x18\x10 \x01(\x08\"B\n\x0b\x41ttachReply\x12\x33\n\nattachment\x18\x01 \x01(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"1\n\rDetachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"#\n\x0e\x41\x63quireRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"0\n\rResizeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04size\x18\x02 \x01(\x04\"#\n\x0eUpgradeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"\xb2\x01\n\x0cUpgradeReply\x12\x37\n\x08upgraded\x18\x01 \x03(\x0b\x32%.curve.volumehost.v1.UpgradeReply.One\x1ai\n\x03One\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0f\n\x07old_pid\x18\x02 \x01(\r\x12\x0f\n\x07new_pid\x18\x03 \x01(\r\x12\x10\n\x08stall_ms\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0c\n\x04path\x18\x06 \x01(\t\"\r\n\x0bListRequest\"A\n\tListReply\x12\x34\n\x0b\x61ttachments\x18\x01 \x03(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"\r\n\x0bInfoRequest\"6\n\tInfoReply\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"C\n\x0cMountRequest\x12\x12\n\nfilesystem\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x11\n\tread_only\x18\x03 \x01(\x08\"\xb7\x01\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x12\n\nfilesystem\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x0b\n\x03pid\x18\x05 \x01(\r\x12\x11\n\ttakeovers\x18\x06 \x01(\r\x12\x0f\n\x07version\x18\x07 \x01(\t\x12+\n\x06health\x18\x08 \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\t \x01(\t\"-\n\x0eUnmountRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"=\n\x0fListMountsReply\x12*\n\x06mounts\x18\x01 \x03(\x0b\x32\x1a.curve.volumehost.v1.Mount\"\x07\n\x05\x45mpty*,\n\x07\x42\x61\x63kend\x12\x10\n\x0c\x42\x41\x43KEND_LOOP\x10\x00\x12\x0f\n\x0b\x42\x41\x43KEND_NBD\x10\x01*i\n\x06Health\x12\x12\n\x0eHEALTH_HEALTHY\x10\x00\x12\x12\n\x0eHEALTH_STALLED\x10\x01\x12\x11\n\rHEALTH_FENCED\x10\x02\x12\x11\n\rHEALTH_FAILED\x10\x03\x12\x11\n\rHEALTH_BROKEN\x10\x04\x32\xf7\x06\n\nVolumeHost\x12N\n\x06\x41ttach\x12\".curve.volumehost.v1.AttachRequest\x1a .curve.volumehost.v1.AttachReply\x12H\n\x06\x44\x65tach\x12\".curve.volumehost.v1.DetachRequest\x1a\x1a.curve.volumehost.v1.Empty\x12J\n\x07\x41\x63quire\x12#.curve.volumehost.v1.AcquireRequest\x1a\x1a.curve.volumehost.v1.Empty\x12N\n\x06Resize\x12\".curve.volumehost.v1.ResizeRequest\x1a .curve.volumehost.v1.AttachReply\x12Q\n\x07Upgrade\x12#.curve.volumehost.v1.UpgradeRequest\x1a!.curve.volumehost.v1.UpgradeReply\x12H\n\x04List\x12 .curve.volumehost.v1.ListRequest\x1a\x1e.curve.volumehost.v1.ListReply\x12H\n\x04Info\x12 .curve.volumehost.v1.InfoRequest\x1a\x1e.curve.volumehost.v1.InfoReply\x12P\n\x0fMountFilesystem\x12!.curve.volumehost.v1.MountRequest\x1a\x1a.curve.volumehost.v1.Mount\x12T\n\x11UnmountFilesystem\x12#.curve.volumehost.v1.UnmountRequest\x1a\x1a.curve.volumehost.v1.Empty\x12T\n\nListMounts\x12 .curve.volumehost.v1.ListRequest\x1a$.curve.volumehost.v1.ListMountsReply\x12N\n\rUpgradeMounts\x12\x1a.curve.volumehost.v1.Empty\x1a!.curve.volumehost.v1.UpgradeReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$curve_storage/proto/volumehost.proto\x12\x13\x63urve.volumehost.v1\"\x9f\x01\n\rAttachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\x12\x0e\n\x06shared\x18\x06 \x01(\x08\x12\x0c\n\x04zone\x18\x07 \x01(\t\"\xd7\x02\n\nAttachment\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12-\n\x07\x62\x61\x63kend\x18\x04 \x01(\x0e\x32\x1c.curve.volumehost.v1.Backend\x12\x11\n\tread_only\x18\x05 \x01(\x08\x12\x0e\n\x06\x64\x65vice\x18\x06 \x01(\t\x12\x12\n\nnbd_socket\x18\x07 \x01(\t\x12\x14\n\x0c\x62\x61\x63king_file\x18\x08 \x01(\t\x12\x0c\n\x04size\x18\t \x01(\x04\x12\x0b\n\x03pid\x18\n \x01(\r\x12\x11\n\ttakeovers\x18\x0b \x01(\r\x12\x0f\n\x07version\x18\x0c \x01(\t\x12+\n\x06health\x18\r \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\x0e \x01(\t\x12\x10\n\x08warnings\x18\x0f \x03(\t\x12\x0e\n\x06shared\x18\x10 \x01(\x08\"B\n\x0b\x41ttachReply\x12\x33\n\nattachment\x18\x01 \x01(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"1\n\rDetachRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"#\n\x0e\x41\x63quireRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"0\n\rResizeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0c\n\x04size\x18\x02 \x01(\x04\"#\n\x0eUpgradeRequest\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\"\xb2\x01\n\x0cUpgradeReply\x12\x37\n\x08upgraded\x18\x01 \x03(\x0b\x32%.curve.volumehost.v1.UpgradeReply.One\x1ai\n\x03One\x12\x11\n\tvolume_id\x18\x01 \x01(\x04\x12\x0f\n\x07old_pid\x18\x02 \x01(\r\x12\x0f\n\x07new_pid\x18\x03 \x01(\r\x12\x10\n\x08stall_ms\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0c\n\x04path\x18\x06 \x01(\t\"\r\n\x0bListRequest\"A\n\tListReply\x12\x34\n\x0b\x61ttachments\x18\x01 \x03(\x0b\x32\x1f.curve.volumehost.v1.Attachment\"\r\n\x0bInfoRequest\"6\n\tInfoReply\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\tJ\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"C\n\x0cMountRequest\x12\x12\n\nfilesystem\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x11\n\tread_only\x18\x03 \x01(\x08\"\xb7\x01\n\x05Mount\x12\n\n\x02id\x18\x01 \x01(\x06\x12\x12\n\nfilesystem\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tread_only\x18\x04 \x01(\x08\x12\x0b\n\x03pid\x18\x05 \x01(\r\x12\x11\n\ttakeovers\x18\x06 \x01(\r\x12\x0f\n\x07version\x18\x07 \x01(\t\x12+\n\x06health\x18\x08 \x01(\x0e\x32\x1b.curve.volumehost.v1.Health\x12\x0f\n\x07message\x18\t \x01(\t\"-\n\x0eUnmountRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"=\n\x0fListMountsReply\x12*\n\x06mounts\x18\x01 \x03(\x0b\x32\x1a.curve.volumehost.v1.Mount\"\x07\n\x05\x45mpty*,\n\x07\x42\x61\x63kend\x12\x10\n\x0c\x42\x41\x43KEND_LOOP\x10\x00\x12\x0f\n\x0b\x42\x41\x43KEND_NBD\x10\x01*i\n\x06Health\x12\x12\n\x0eHEALTH_HEALTHY\x10\x00\x12\x12\n\x0eHEALTH_STALLED\x10\x01\x12\x11\n\rHEALTH_FENCED\x10\x02\x12\x11\n\rHEALTH_FAILED\x10\x03\x12\x11\n\rHEALTH_BROKEN\x10\x04\x32\xf7\x06\n\nVolumeHost\x12N\n\x06\x41ttach\x12\".curve.volumehost.v1.AttachRequest\x1a .curve.volumehost.v1.AttachReply\x12H\n\x06\x44\x65tach\x12\".curve.volumehost.v1.DetachRequest\x1a\x1a.curve.volumehost.v1.Empty\x12J\n\x07\x41\x63quire\x12#.curve.volumehost.v1.AcquireRequest\x1a\x1a.curve.volumehost.v1.Empty\x12N\n\x06Resize\x12\".curve.volumehost.v1.ResizeRequest\x1a .curve.volumehost.v1.AttachReply\x12Q\n\x07Upgrade\x12#.curve.volumehost.v1.UpgradeRequest\x1a!.curve.volumehost.v1.UpgradeReply\x12H\n\x04List\x12 .curve.volumehost.v1.ListRequest\x1a\x1e.curve.volumehost.v1.ListReply\x12H\n\x04Info\x12 .curve.volumehost.v1.InfoRequest\x1a\x1e.curve.volumehost.v1.InfoReply\x12P\n\x0fMountFilesystem\x12!.curve.volumehost.v1.MountRequest\x1a\x1a.curve.volumehost.v1.Mount\x12T\n\x11UnmountFilesystem\x12#.curve.volumehost.v1.UnmountRequest\x1a\x1a.curve.volumehost.v1.Empty\x12T\n\nListMounts\x12 .curve.volumehost.v1.ListRequest\x1a$.curve.volumehost.v1.ListMountsReply\x12N\n\rUpgradeMounts\x12\x1a.curve.volumehost.v1.Empty\x1a!.curve.volumehost.v1.UpgradeReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'curve_storage.proto.volumehost_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_BACKEND']._serialized_start=1506
-  _globals['_BACKEND']._serialized_end=1550
-  _globals['_HEALTH']._serialized_start=1552
-  _globals['_HEALTH']._serialized_end=1657
+  _globals['_BACKEND']._serialized_start=1520
+  _globals['_BACKEND']._serialized_end=1564
+  _globals['_HEALTH']._serialized_start=1566
+  _globals['_HEALTH']._serialized_end=1671
   _globals['_ATTACHREQUEST']._serialized_start=62
-  _globals['_ATTACHREQUEST']._serialized_end=207
-  _globals['_ATTACHMENT']._serialized_start=210
-  _globals['_ATTACHMENT']._serialized_end=553
-  _globals['_ATTACHREPLY']._serialized_start=555
-  _globals['_ATTACHREPLY']._serialized_end=621
-  _globals['_DETACHREQUEST']._serialized_start=623
-  _globals['_DETACHREQUEST']._serialized_end=672
-  _globals['_ACQUIREREQUEST']._serialized_start=674
-  _globals['_ACQUIREREQUEST']._serialized_end=709
-  _globals['_RESIZEREQUEST']._serialized_start=711
-  _globals['_RESIZEREQUEST']._serialized_end=759
-  _globals['_UPGRADEREQUEST']._serialized_start=761
-  _globals['_UPGRADEREQUEST']._serialized_end=796
-  _globals['_UPGRADEREPLY']._serialized_start=799
-  _globals['_UPGRADEREPLY']._serialized_end=977
-  _globals['_UPGRADEREPLY_ONE']._serialized_start=872
-  _globals['_UPGRADEREPLY_ONE']._serialized_end=977
-  _globals['_LISTREQUEST']._serialized_start=979
-  _globals['_LISTREQUEST']._serialized_end=992
-  _globals['_LISTREPLY']._serialized_start=994
-  _globals['_LISTREPLY']._serialized_end=1059
-  _globals['_INFOREQUEST']._serialized_start=1061
-  _globals['_INFOREQUEST']._serialized_end=1074
-  _globals['_INFOREPLY']._serialized_start=1076
-  _globals['_INFOREPLY']._serialized_end=1130
-  _globals['_MOUNTREQUEST']._serialized_start=1132
-  _globals['_MOUNTREQUEST']._serialized_end=1199
-  _globals['_MOUNT']._serialized_start=1202
-  _globals['_MOUNT']._serialized_end=1385
-  _globals['_UNMOUNTREQUEST']._serialized_start=1387
-  _globals['_UNMOUNTREQUEST']._serialized_end=1432
-  _globals['_LISTMOUNTSREPLY']._serialized_start=1434
-  _globals['_LISTMOUNTSREPLY']._serialized_end=1495
-  _globals['_EMPTY']._serialized_start=1497
-  _globals['_EMPTY']._serialized_end=1504
-  _globals['_VOLUMEHOST']._serialized_start=1660
-  _globals['_VOLUMEHOST']._serialized_end=2547
+  _globals['_ATTACHREQUEST']._serialized_end=221
+  _globals['_ATTACHMENT']._serialized_start=224
+  _globals['_ATTACHMENT']._serialized_end=567
+  _globals['_ATTACHREPLY']._serialized_start=569
+  _globals['_ATTACHREPLY']._serialized_end=635
+  _globals['_DETACHREQUEST']._serialized_start=637
+  _globals['_DETACHREQUEST']._serialized_end=686
+  _globals['_ACQUIREREQUEST']._serialized_start=688
+  _globals['_ACQUIREREQUEST']._serialized_end=723
+  _globals['_RESIZEREQUEST']._serialized_start=725
+  _globals['_RESIZEREQUEST']._serialized_end=773
+  _globals['_UPGRADEREQUEST']._serialized_start=775
+  _globals['_UPGRADEREQUEST']._serialized_end=810
+  _globals['_UPGRADEREPLY']._serialized_start=813
+  _globals['_UPGRADEREPLY']._serialized_end=991
+  _globals['_UPGRADEREPLY_ONE']._serialized_start=886
+  _globals['_UPGRADEREPLY_ONE']._serialized_end=991
+  _globals['_LISTREQUEST']._serialized_start=993
+  _globals['_LISTREQUEST']._serialized_end=1006
+  _globals['_LISTREPLY']._serialized_start=1008
+  _globals['_LISTREPLY']._serialized_end=1073
+  _globals['_INFOREQUEST']._serialized_start=1075
+  _globals['_INFOREQUEST']._serialized_end=1088
+  _globals['_INFOREPLY']._serialized_start=1090
+  _globals['_INFOREPLY']._serialized_end=1144
+  _globals['_MOUNTREQUEST']._serialized_start=1146
+  _globals['_MOUNTREQUEST']._serialized_end=1213
+  _globals['_MOUNT']._serialized_start=1216
+  _globals['_MOUNT']._serialized_end=1399
+  _globals['_UNMOUNTREQUEST']._serialized_start=1401
+  _globals['_UNMOUNTREQUEST']._serialized_end=1446
+  _globals['_LISTMOUNTSREPLY']._serialized_start=1448
+  _globals['_LISTMOUNTSREPLY']._serialized_end=1509
+  _globals['_EMPTY']._serialized_start=1511
+  _globals['_EMPTY']._serialized_end=1518
+  _globals['_VOLUMEHOST']._serialized_start=1674
+  _globals['_VOLUMEHOST']._serialized_end=2561
 # @@protoc_insertion_point(module_scope)

@@ -75,6 +75,7 @@ class AttachRequest(_message.Message):
     BACKEND_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
     SHARED_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     path: _builtins.str
     """The volume's path in the MDS namespace, if known. It names the NBD export."""
@@ -84,6 +85,8 @@ class AttachRequest(_message.Message):
     read_only: _builtins.bool
     shared: _builtins.bool
     """The volume was attached at the MDS for sharing with other nodes."""
+    zone: _builtins.str
+    """The zone of this node, if it is known, so that reads can stay in it."""
     def __init__(
         self,
         *,
@@ -93,10 +96,11 @@ class AttachRequest(_message.Message):
         backend: Global___Backend.ValueType = ...,
         read_only: _builtins.bool = ...,
         shared: _builtins.bool = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "epoch", b"epoch", "path", b"path", "read_only", b"read_only", "shared", b"shared", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "epoch", b"epoch", "path", b"path", "read_only", b"read_only", "shared", b"shared", "volume_id", b"volume_id", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

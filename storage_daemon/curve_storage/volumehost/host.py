@@ -273,7 +273,15 @@ class VolumeHost:
     # -- Operations
 
     async def attach(
-        self, volume_id: int, path: str, epoch: int, backend: Backend, *, read_only: bool, shared: bool = False
+        self,
+        volume_id: int,
+        path: str,
+        epoch: int,
+        backend: Backend,
+        *,
+        read_only: bool,
+        shared: bool = False,
+        zone: str = "",
     ) -> Attachment:
         """Attach a volume. Repeating the call returns the existing attachment.
 
@@ -285,16 +293,18 @@ class VolumeHost:
             CurveError: The data process could not open the volume.
         """
         self._refuse_newer(volume_id)
-        return await self._run_to_completion(self._attach(volume_id, path, epoch, backend, read_only, shared))
+        return await self._run_to_completion(self._attach(volume_id, path, epoch, backend, read_only, shared, zone))
 
     async def _attach(
-        self, volume_id: int, path: str, epoch: int, backend: Backend, read_only: bool, shared: bool
+        self, volume_id: int, path: str, epoch: int, backend: Backend, read_only: bool, shared: bool, zone: str
     ) -> Attachment:
         """Create the attachment or return the existing one. An outdated or unusable one is detached first."""
         while True:
             attachment = self.attachments.get(volume_id)
             if attachment is None:
-                state = VolumeState(volume_id, path, epoch, backend, read_only, Phase.ATTACHING, shared=shared)
+                state = VolumeState(
+                    volume_id, path, epoch, backend, read_only, Phase.ATTACHING, shared=shared, zone=zone
+                )
                 return await self._create_attachment(state)
             async with attachment.lock:
                 if self.attachments.get(volume_id) is not attachment:

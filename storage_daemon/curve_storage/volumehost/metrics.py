@@ -20,6 +20,11 @@ _SECONDS = scraped.histogram(
     "curve_volume_request_seconds", "Duration of block device requests", (*_VOLUME, "operation")
 )
 _BYTES = scraped.counter("curve_volume_bytes", "Bytes read and written", (*_VOLUME, "operation"))
+_REPLICA_READ_BYTES = scraped.counter(
+    "curve_volume_replica_read_bytes",
+    "Bytes read from replicas on the same node, elsewhere in its zone, or in remote zones",
+    (*_VOLUME, "distance"),
+)
 _THROTTLED = scraped.counter(
     "curve_volume_throttled_seconds", "Total time that requests have waited for the volume's I/O limits", _VOLUME
 )
@@ -147,6 +152,8 @@ def _sample_volume(attachment: Attachment) -> Iterator[Sample]:
     labels = attachment.volume_id, attachment.path, *attachment.claim
     statistics = report.statistics or SessionSummary()
     yield from _sample_requests(_SECONDS, _BYTES, statistics, *labels)
+    for distance, count in report.read_bytes.items():
+        yield _REPLICA_READ_BYTES.sample(count, *labels, distance)
     yield _THROTTLED.sample(report.throttled, *labels)
     yield _ERRORS.sample(statistics.errors, *labels)
     yield _RESENT.sample(statistics.resent, *labels)

@@ -72,7 +72,13 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         if backend is Backend.LOOP:
             _require_root("creating a block device", "Attach the volume with --nbd, or run the volume host as root")
         attachment = await self._host.attach(
-            request.volume_id, request.path, request.epoch, backend, read_only=request.read_only, shared=request.shared
+            request.volume_id,
+            request.path,
+            request.epoch,
+            backend,
+            read_only=request.read_only,
+            shared=request.shared,
+            zone=request.zone,
         )
         return pb.AttachReply(attachment=await self._describe(attachment))
 

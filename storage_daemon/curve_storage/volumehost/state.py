@@ -57,6 +57,7 @@ class VolumeState:
         takeovers: How often a data process was replaced after it died.
         fenced: Whether all I/O fails, because the volume was deleted or attached to another node.
         shared: Whether other nodes may have the volume attached too.
+        zone: The zone of this node when the volume was attached, or "" if it was not known.
         loop_number: The N of /dev/loopN, or -1 if no loop device has been bound.
     """
 
@@ -77,6 +78,7 @@ class VolumeState:
     loop_sequence: int = 0
     # The kernel's number for the FUSE connection below that binding (see `fuse_abort`).
     connection: int = 0
+    zone: str = ""
     newer: dict[str, Any] = field(default_factory=dict, hash=False)
     """Fields that a newer version added. They are preserved when the state is saved."""
 

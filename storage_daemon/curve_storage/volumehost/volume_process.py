@@ -77,7 +77,8 @@ class VolumeProcess(Worker):
         while True:
             try:
                 if self._cluster is None:
-                    self._cluster = Cluster(load_client_config(arguments.config), host=arguments.host)
+                    config = load_client_config(arguments.config)
+                    self._cluster = Cluster(config, host=arguments.host, node=arguments.node, zone=arguments.zone)
                 if arguments.shared:
                     return await self._open_shared()
                 volume = await BlockVolume.open(
@@ -236,6 +237,8 @@ class VolumeProcess(Worker):
         report.owner = self._shared is not None and self._shared.is_owner
         report.connections = self._nbd.connections if self._nbd is not None else 0
         report.unprotected = self._protection_warnings
+        if self._cluster is not None:
+            report.read_bytes = self._cluster.read_bytes_by_distance()
         if (device := self._device) is None:
             return report
         report.size = device.size
@@ -259,6 +262,7 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--nbd-socket", type=Path)
     parser.add_argument("--size", type=int, default=0, help="last known size in bytes")
     parser.add_argument("--host", default="", help="ID of this machine")
+    parser.add_argument("--zone", default="", help="zone of this node")
     parser.add_argument("--shared", action="store_true", help="the volume is shared between nodes")
     arguments = parser.parse_args(argv)
     if arguments.backend == "nbd" and arguments.nbd_socket is None:

@@ -5,6 +5,7 @@ gRPC instead (see `curve_storage.rpc`). A frame consists of a fixed header, a sm
 parameters, and a payload.
 
 - `frame`, `messages`, `handshake`, `inventory` and `status`: the formats of frames, requests and errors.
+- `replica_reads`: the messages for reading from the nearest replica instead of the leader.
 - `connection` and `buffers`: framing and buffer management, which both ends share.
 - `channel`: the client side. It reconnects, but leaves retries to its caller.
 - `server`, `authentication`, `reply_limits` and `metrics`: the server side, with authorization and admission control.

@@ -52,7 +52,11 @@ class MessageType(IntEnum):
     UNRESTORED = 26
     # See `wire.tickets`. The reply's payload is the data.
     TICKET_READ = 27
-    # msgpack {group, volume, epoch}; needs a cluster token. Replicated; older epochs are rejected afterwards.
+    # See `wire.replica_reads`. The payload of the reply to a REPLICA_READ is as for CHUNK_READV.
+    READ_INDEX = 30
+    REPLICA_READ = 31
+    # msgpack {group, volume, epoch}; needs a cluster token. Replicated; older epochs are rejected afterwards. The reply
+    # has a `replica_reads.FenceReply` as its payload, or is empty.
     FENCE = 32
     # msgpack {group, volume, chunks: [id]}; needs a cluster token.
     DELETE_VOLUME = 33
@@ -106,6 +110,8 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHUNK_FETCH: 4 * MiB,
     MessageType.CHUNK_WRITEV: 4 * MiB,
     MessageType.CHUNK_READV: 4 * MiB,
+    MessageType.REPLICA_READ: 4 * MiB,
+    MessageType.FENCE: 64,
     MessageType.CHUNK_FILL: MiB,
     MessageType.UNRESTORED: MiB,
     MessageType.TICKET_READ: MAX_OBJECT_SIZE,

@@ -64,7 +64,7 @@ class RunParameters:
         self.mixed_builds = drawn("builds") and not self.lasting and (rng.random() < 0.15 or focus == "builds")
         if focus == "snapshots":
             self.mixed_builds, self.pool_files = False, self.pool_files + 10
-        if focus == "key rotations":
+        if focus in ("key rotations", "nearest reads"):
             self.mixed_builds = False
         self.grows = not (self.lasting or self.mixed_builds or self.crowded) and self.servers < 5 and rng.random() < 0.3
         """Whether a disk is added just before the faults, which then hit the creation of another copyset."""
@@ -74,6 +74,10 @@ class RunParameters:
             self.grows = True
         self.encrypted = not self.mixed_builds and (focus == "key rotations" or (seed > FIXED_SEEDS and seed % 4 == 0))
         """Whether the volumes are encrypted, and the master key is rotated every few seconds."""
+        self.nearest_reads = not self.mixed_builds and (
+            focus == "nearest reads" or (seed > FIXED_SEEDS and seed % 3 > 0)
+        )
+        """Whether the clients read from the replicas on their nodes."""
         self.min_external_bytes = rng.choice((4 * KiB, 4 * KiB, 32 * KiB, 256 * KiB))
         """The size from which writes to unwritten blocks bypass the WAL. No write reaches the last choice."""
 
@@ -83,6 +87,7 @@ class RunParameters:
         world.log_segments = self.log_segments
         world.mixed_builds = self.mixed_builds
         world.bulk = self.bulk
+        world.nearest_reads = self.nearest_reads
         world.pool_grows = self.grows
         if self.encrypted:
             world.rotate_key()

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
 from curve_storage.errors import (
     CurveError,
     FailedPrecondition,
@@ -21,7 +22,7 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, GiB
 from tests.simulation.cluster.checker import BLOCK, SECTOR, History, Operation, Unit, Writer, pattern
-from tests.simulation.cluster.world import ClientMachine, World
+from tests.simulation.cluster.world import MDS, ClientMachine, World
 from tests.simulation.runtime.loop import RUNNING, Process
 
 PER_CHUNK = CHUNK_SIZE // BLOCK
@@ -230,6 +231,10 @@ class Node(ClientMachine):
         self.history = history
         self.volumes = volumes
         self._news = asyncio.Event()
+
+    def cluster(self, process: Process) -> Cluster:
+        node = process.name.replace("node", "cs") if self.world.nearest_reads else ""
+        return Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0, node=node)
 
     def tell(self) -> None:
         """Notify the node that another volume was attached to it."""

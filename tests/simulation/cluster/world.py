@@ -79,6 +79,8 @@ class World:
         """Whether machines may run the previous build."""
         self.pool_grows = False
         """Whether the pool has one copyset for each disk, instead of a fixed number."""
+        self.nearest_reads = False
+        """Whether each node of the random workload reads from the chunkserver that has the same number."""
         self.master_keys: Keyring | None = None
         """The contents of the keyring's file. If it is set before the start, the clients encrypt their volumes."""
         self.counts: Counter[str] = Counter()

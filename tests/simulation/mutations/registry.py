@@ -29,6 +29,7 @@ FULL = "loss of power on a full file system"
 OPEN_FILES = "open chunk files"
 HOSTILE = "hostile client"
 SHARED_VOLUMES = "shared volumes"
+NEAREST_READS = "reads from the nearest replica"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 INSTANT_RESTORE = "instant restore"
 FILES = "simulated file systems"
@@ -89,6 +90,7 @@ def all_mutations() -> list[Mutation]:
         instant_restore,
         layers,
         maintenance,
+        nearest_reads,
         object_servers,
         shared_volumes,
         snapshot_operations,
@@ -96,6 +98,6 @@ def all_mutations() -> list[Mutation]:
     )
     from tests.simulation.mutations import files as mutations_of_files
 
-    assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore
+    assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore and nearest_reads
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations and external_payloads
     return MUTATIONS

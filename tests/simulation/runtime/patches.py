@@ -27,6 +27,7 @@ from grpc import aio
 
 from curve_storage.aio.repeat import UNEXPECTED_FAILURE
 from curve_storage.block.chunkserver.copyset import external_payloads
+from curve_storage.block.client import nearest_reads
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.replica_server.disk.errors import disk_failed
@@ -225,6 +226,8 @@ def _machine(rng: random.Random, disk: SimOs, put: Callable[[Any, str, Any], Non
 
     put(random, "Random", generator)
     put(random, "SystemRandom", generator)
+    # The reads of the simulated clients have only a few blocks.
+    put(nearest_reads, "LARGE_READ_BYTES", 12 * 1024)
     put(secrets, "token_hex", lambda size: rng.randbytes(size).hex())
     put(secrets, "token_bytes", rng.randbytes)
     put(secrets, "randbits", rng.getrandbits)

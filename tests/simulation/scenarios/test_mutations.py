@@ -22,6 +22,7 @@ from tests.simulation.mutations.registry import (
     LAYERED_PAYLOADS,
     LAYERS,
     LOG,
+    NEAREST_READS,
     OBJECTS,
     OPEN_FILES,
     PAYLOAD_SCENARIOS,
@@ -39,6 +40,7 @@ from tests.simulation.scenarios import (
     test_hostile_client,
     test_instant_restore,
     test_log_crash_sweep,
+    test_nearest_reads,
     test_object_servers,
     test_open_files,
     test_persistent_faults,
@@ -103,6 +105,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_hostile_client.CHECKS[focus]()
     elif kind == SHARED_VOLUMES:
         test_shared_volumes.CHECKS[focus]()
+    elif kind == NEAREST_READS:
+        test_nearest_reads.CHECKS[focus]()
     elif kind == SNAPSHOT_OPERATIONS:
         test_snapshot_operations.CHECKS[focus]()
     elif kind == INSTANT_RESTORE:

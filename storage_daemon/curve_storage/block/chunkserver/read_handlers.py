@@ -63,7 +63,7 @@ class ReadHandlers:
         self._repairer = repairer
         self._statistics = statistics
 
-    def _check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+    def check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
         """Check a read's token and epoch, and return its copyset. Leadership is left to the caller."""
         if request.identity is not None:
             if meta.sn:
@@ -71,16 +71,24 @@ class ReadHandlers:
             else:
                 request.identity.check(VOLUME, meta.volume, write=False)
         copyset = self._context.copyset(meta.group)
-        _check_epoch(copyset, meta)
+        check_epoch(copyset, meta)
         return copyset
+
+    def may_read_now(self, group: int) -> bool:
+        """Return whether this replica leads, and has applied everything that a read anywhere can have returned.
+
+        The lease alone is not enough. If the leader's disk is the slowest, its followers apply an entry first, and
+        `replica_read_handlers` may already have returned its data.
+        """
+        return self._host.lease_valid(group) and not self._host.has_unapplied_commits(group)
 
     def read(self, request: Request) -> None:
         started = perf_counter()
         meta = unpack_chunk(request.meta)
         check_extent(meta.offset, meta.length, MAX_READ_LENGTH)
-        copyset = self._check_reader(request, meta)
+        copyset = self.check_reader(request, meta)
         request.reserve_reply(meta.length)
-        leased = self._host.lease_valid(meta.group)
+        leased = self.may_read_now(meta.group)
         if leased:
             data = self.read_without_waiting(copyset, meta)
             if data is not None:
@@ -114,7 +122,7 @@ class ReadHandlers:
         if not leased:
             await self._host.read_barrier(meta.group)
             # The entries that were applied during the barrier may have fenced this reader.
-            _check_epoch(copyset, meta)
+            check_epoch(copyset, meta)
         data = await self.read_range(copyset, meta, meta.chunk, meta.offset, meta.length)
         request.reply(b"", data)
         self._statistics.record_read(meta.length, perf_counter() - started, 1)
@@ -146,31 +154,14 @@ class ReadHandlers:
         """Serve a batch of reads in one reply. Chunks that were never written read as zeros."""
         started = perf_counter()
         meta, extents = unpack_vector(request.meta)
-        total = 0
-        for _, _, offset, length in extents:
-            check_extent(offset, length, MAX_READ_LENGTH)
-            total += length
-        if total > MAX_READ_LENGTH:
-            raise InvalidArgument(
-                f"the batch reads {total} bytes, but at most {MAX_READ_LENGTH} are allowed", todo="Split the request"
-            )
-        copyset = self._check_reader(request, meta)
-        leased = self._host.lease_valid(meta.group)
+        total = check_batch(extents)
+        copyset = self.check_reader(request, meta)
+        leased = self.may_read_now(meta.group)
         if not leased and not copyset.leader:
             raise self._context.not_leader_error(meta.group)
         request.reserve_reply(total)
         target = memoryview(read_buffer(total))
-        # The extents that cannot be read without waiting, each with its position in `target`.
-        remaining: list[tuple[Extent, int]] = []
-        start = 0
-        for extent in extents:
-            chunk, _, offset, length = extent
-            is_checked = self._context.check_chunk(copyset, chunk, meta.volume, wait=False)
-            if not (
-                leased and is_checked and self._read_into(copyset, meta, chunk, offset, target[start : start + length])
-            ):
-                remaining.append((extent, start))
-            start += length
+        remaining = self.read_cached_extents(copyset, meta, extents, target, may_read=leased)
         if remaining:
             self._context.spawn(
                 request, self._read_remaining(request, copyset, meta, target, remaining, started, len(extents), leased)
@@ -178,6 +169,23 @@ class ReadHandlers:
             return
         request.reply(b"", target, flush=True)
         self._statistics.record_read(total, perf_counter() - started, len(extents))
+
+    def read_cached_extents(
+        self, copyset: Copyset, meta: VectorMeta, extents: list[Extent], target: memoryview, *, may_read: bool = True
+    ) -> list[tuple[Extent, int]]:
+        """Read the extents that need no waiting into `target`, and return the others with their positions in it.
+
+        Without `may_read`, the chunks are only checked.
+        """
+        remaining: list[tuple[Extent, int]] = []
+        start = 0
+        for extent in extents:
+            chunk, _, offset, length = extent
+            is_ready = self._context.check_chunk(copyset, chunk, meta.volume, wait=False) and may_read
+            if not (is_ready and self._read_into(copyset, meta, chunk, offset, target[start : start + length])):
+                remaining.append((extent, start))
+            start += length
+        return remaining
 
     def _read_into(self, copyset: Copyset, meta: VectorMeta, chunk: int, offset: int, target: memoryview) -> bool:
         if copyset.allocations.unrestored:
@@ -201,10 +209,19 @@ class ReadHandlers:
         count: int,
         leased: bool,
     ) -> None:
-        """Concurrently read the extents that need the disk or another replica into `target`, then reply."""
+        """Read the extents that had to wait into `target`, then reply."""
         if not leased:
             await self._host.read_barrier(meta.group)
-            _check_epoch(copyset, meta)
+            check_epoch(copyset, meta)
+        await self.read_remaining_extents(copyset, meta, target, remaining)
+        # Under load, the replies of this iteration of the event loop share one system call.
+        request.reply(b"", target, flush=len(self._context.tasks) == 1)
+        self._statistics.record_read(len(target), perf_counter() - started, count)
+
+    async def read_remaining_extents(
+        self, copyset: Copyset, meta: VectorMeta, target: memoryview, remaining: list[tuple[Extent, int]]
+    ) -> None:
+        """Concurrently read the extents that need the disk or another replica into their positions in `target`."""
 
         async def fill(extent: Extent, start: int) -> None:
             chunk, _, offset, length = extent
@@ -214,9 +231,19 @@ class ReadHandlers:
                 target[start : start + length] = bytes(length)
 
         await gather_all([fill(*each) for each in remaining])
-        # Under load, the replies of this iteration of the event loop share one system call.
-        request.reply(b"", target, flush=len(self._context.tasks) == 1)
-        self._statistics.record_read(len(target), perf_counter() - started, count)
+
+
+def check_batch(extents: list[Extent]) -> int:
+    """Validate the ranges of a batch of reads, and return their total length."""
+    total = 0
+    for _, _, offset, length in extents:
+        check_extent(offset, length, MAX_READ_LENGTH)
+        total += length
+    if total > MAX_READ_LENGTH:
+        raise InvalidArgument(
+            f"the batch reads {total} bytes, but at most {MAX_READ_LENGTH} are allowed", todo="Split the request"
+        )
+    return total
 
 
 def _view(meta: ChunkMeta | VectorMeta) -> int:
@@ -232,7 +259,7 @@ def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
     return target if read_view_into(copyset, meta.chunk, meta.volume, _view(meta), meta.offset, target) else None
 
 
-def _check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
+def check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
     # A snapshot never changes, so a new attachment of its volume does not fence its readers.
     if meta.epoch < copyset.writers.epoch(meta.volume) and not meta.sn:
         raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))

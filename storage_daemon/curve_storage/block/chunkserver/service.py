@@ -10,7 +10,7 @@ with the blocks that were written to a chunk after a snapshot.
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -39,6 +39,8 @@ from curve_storage.block.chunkserver.messages import (
     decode,
 )
 from curve_storage.block.chunkserver.read_handlers import MAX_READ_LENGTH, ReadHandlers
+from curve_storage.block.chunkserver.read_leases import ReadLeases
+from curve_storage.block.chunkserver.replica_read_handlers import ReplicaReadHandlers
 from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
 from curve_storage.block.chunkserver.space.peer_space import OfflineMembers, SpaceNotices
 from curve_storage.block.chunkserver.statistics import IoStatistics
@@ -49,6 +51,7 @@ from curve_storage.consensus.api import Buffer, ConsensusHost
 from curve_storage.errors import (
     ChunkNotExist,
     Corruption,
+    CurveError,
     PermissionDenied,
     Unavailable,
 )
@@ -56,6 +59,7 @@ from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.messages import (
     MessageType,
 )
+from curve_storage.wire.replica_reads import FenceReply
 from curve_storage.wire.restores import UnrestoredRequest
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.token import RESTORE, VOLUME
@@ -85,6 +89,8 @@ class ChunkService:
         host.notice = self.space.local_notice
         self.revocations = TicketRevocations()
         self.reads = ReadHandlers(self.context, repairer, statistics)
+        self._leases = ReadLeases(host, cluster_clock)
+        self._replica_reads = ReplicaReadHandlers(self.context, self.reads, self._leases, statistics)
         self._writes = WriteHandlers(
             self.context, copysets, pool, self.space, self.revocations, statistics, cluster_clock
         )
@@ -96,6 +102,8 @@ class ChunkService:
         server.handle(kind.CHUNK_READ, self.reads.read, scope="any")
         server.handle(kind.CHUNK_WRITEV, self._writes.write_vector, scope="volume")
         server.handle(kind.CHUNK_READV, self.reads.read_vector, scope="any")
+        server.handle(kind.READ_INDEX, self._replica_reads.read_index, scope="volume")
+        server.handle(kind.REPLICA_READ, self._replica_reads.read, scope="volume")
         server.handle(kind.CHUNK_DISCARD, self._writes.discard, scope="volume")
         server.handle(kind.CHUNK_DELETE, self._writes.delete, scope="volume")
         server.handle(kind.CHUNK_FILL, self._writes.fill, scope=RESTORE)
@@ -118,7 +126,16 @@ class ChunkService:
         meta = decode(FenceMeta, request.meta)
         # As in the other handlers that ignore its result, this call raises the error for an unknown copyset.
         self.context.copyset(meta.group)
-        self._host.submit(meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(reply_to_mutation, request))
+        header = commands.fence(meta.volume, meta.epoch)
+        self._host.submit(meta.group, header, b"", partial(self._on_fenced, request, meta))
+
+    def _on_fenced(self, request: Request, meta: FenceMeta, refusal: Any, error: CurveError | None) -> None:
+        """Answer a fence. The fenced writer gets no more read leases, but the MDS must wait for those that it has."""
+        lease_seconds = self._leases.remaining_seconds(meta.group, meta.volume)
+        if refusal is None and error is None and lease_seconds:
+            request.reply(b"", _encode(FenceReply(lease_seconds)), flush=True)
+        else:
+            reply_to_mutation(request, refusal, error)
 
     def allocate(self, request: Request) -> None:
         """Handle the MDS's request to record which volume each of a copyset's chunks is allocated to."""

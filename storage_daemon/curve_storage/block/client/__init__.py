@@ -12,4 +12,5 @@ even if it was retried.
 - `throttle`: IOPS and bandwidth limits.
 - `restore_waiter`, `restore_writer`: the reading and the filling of a volume that is being restored.
 - `data_path`, `batching`: chunk requests, sent individually or in batches.
+- `nearest_reads`, `read_index`, `replica_speed`: reads from the replica on this node or in its zone.
 """

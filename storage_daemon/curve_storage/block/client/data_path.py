@@ -33,6 +33,7 @@ _OPERATION_NAMES: Final[dict[int, str]] = {
     MessageType.CHUNK_READ: "read",
     MessageType.CHUNK_WRITE: "write",
     MessageType.CHUNK_DISCARD: "discard",
+    MessageType.READ_INDEX: "read",
 }
 _READ: Final = int(MessageType.CHUNK_READ)
 

@@ -7,6 +7,7 @@ Lookups are retried for as long as the volume's I/O would be. The *session* is t
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from curve_storage.aio.backoff import Backoff
@@ -30,7 +31,10 @@ _SESSION_ERRORS: Final = (Fenced, NotFound, Unauthenticated)
 
 
 class SegmentLookup:
-    """Fills the cache `segments`. `calls` is the volume's client, whose timeout and fatal error apply here too."""
+    """Fills the cache `segments`. `calls` is the volume's client, whose timeout and fatal error apply here too.
+
+    `on_loaded` is called with the chunks of each segment that the MDS describes, before any request uses them.
+    """
 
     def __init__(
         self, cluster: Cluster, session: VolumeSession, segments: SegmentMap, calls: CopysetClient, stall: StallMonitor
@@ -40,6 +44,7 @@ class SegmentLookup:
         self._segments = segments
         self._calls = calls
         self._stall = stall
+        self.on_loaded: Callable[[Chunks], None] = lambda _chunks: None
 
     async def for_read(self, index: int) -> Chunks | None:
         """Look up a segment that is not cached.
@@ -86,6 +91,8 @@ class SegmentLookup:
                 generation = session.generation
                 try:
                     chunks = self._segments.store(index, await self._ask_mds(index, allocate))
+                    if chunks is not None:
+                        self.on_loaded(chunks)
                     if chunks is not None or not allocate:
                         return chunks
                     error = CurveError(

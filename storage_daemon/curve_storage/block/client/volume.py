@@ -28,6 +28,7 @@ from typing import Any, Final
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.batching import MAX_BATCHED_LENGTH, BatchedRequest, BatchingDataPath, CompletionCallback
+from curve_storage.block.client.nearest_reads import NearestReads
 from curve_storage.block.client.range_lock import RangeLock
 from curve_storage.block.client.segment_lookup import SegmentLookup
 from curve_storage.block.client.segment_map import SegmentMap
@@ -87,6 +88,7 @@ class BlockVolume:
         self._stall = stall
         self._cipher = session.cipher
         self._data = BatchingDataPath(cluster, session, stall, timeout=timeout)
+        self._reads = NearestReads(cluster, session, self._data)
         # Only the writer allocates segments, so it can cache the fact that one is unallocated. A reader asks again.
         self._segments = SegmentMap(cluster.clock, exclusive=not session.read_only)
         self._range_lock = RangeLock()
@@ -101,6 +103,7 @@ class BlockVolume:
         session.on_lost = self._on_session_lost
         self._calls = self._data.calls
         self._lookup = SegmentLookup(cluster, session, self._segments, self._calls, stall)
+        self._lookup.on_loaded = self._reads.touch_segment
         self._data.on_fenced = self._on_fenced
         self._on_volume_update(session.volume)
 
@@ -255,8 +258,7 @@ class BlockVolume:
         if self._cipher is not None:
             done = self._cipher.decrypting(offset, done)
         group, chunk = location
-        self._data.start_read(group, BatchedRequest(chunk, offset & _CHUNK_MASK, length, b"", done))
-        return True
+        return self._reads.start_read(group, BatchedRequest(chunk, offset & _CHUNK_MASK, length, b"", done))
 
     def start_write(self, offset: int, data: Buffer, done: CompletionCallback) -> bool:
         """Queue a small, block-aligned write for the next `submit`. Return False if the caller must use `write`.
@@ -274,17 +276,19 @@ class BlockVolume:
             data = self._cipher.encrypt(offset, data)
         # No exclusive lock exists, so there is nothing to wait for.
         key, _ = self._range_lock.acquire_shared(offset, offset + length)
+        group, chunk = location
 
         def ended(result: Buffer, error: BaseException | None) -> None:
+            self._reads.touch(group, chunk, offset & _CHUNK_MASK, length)
             self._range_lock.release(key)
             done(result, error)
 
-        group, chunk = location
         self._data.start_write(group, BatchedRequest(chunk, offset & _CHUNK_MASK, length, data, ended))
         return True
 
     def submit(self) -> None:
         """Send the requests that were queued since the last call, in batches."""
+        self._reads.submit()
         self._data.submit()
 
     def _fast_path_target(self, offset: int, length: int) -> tuple[int, int] | None:
@@ -349,10 +353,11 @@ class BlockVolume:
         self._closed = True
         deadline = self._clock.monotonic() + grace
         while self._calls.fatal_error is None and self._clock.monotonic() < deadline:
-            if not (self._data.inflight or len(self._range_lock) or self._segments.loading):
+            if not (self._data.inflight or self._reads.inflight or len(self._range_lock) or self._segments.loading):
                 break
             await asyncio.sleep(0.01)
         await self._data.close()
+        await self._reads.close()
         for task in list(self._segments.loading.values()):
             task.cancel()
         await self._session.close()
@@ -401,7 +406,7 @@ class BlockVolume:
                 return zeros(length)
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
         try:
-            data = await self._data.read(group, chunk, offset & _CHUNK_MASK, length)
+            data = await self._reads.read(group, chunk, offset & _CHUNK_MASK, length)
         except ChunkNotExist:
             return zeros(length)
         return data if self._cipher is None else self._cipher.decrypt(offset, data)
@@ -427,7 +432,7 @@ class BlockVolume:
         group, chunk = chunks[(offset & _SEGMENT_MASK) >> _CHUNK_SHIFT]
         if self._cipher is not None:
             data = self._cipher.encrypt(offset, data)
-        await self._data.mutate(MessageType.CHUNK_WRITE, group, chunk, offset & _CHUNK_MASK, len(data), data)
+        await self._mutate(MessageType.CHUNK_WRITE, group, chunk, offset & _CHUNK_MASK, len(data), data)
 
     async def _discard_aligned(self, first: int, last: int) -> None:
         # Limit the concurrency, because a large range spans thousands of chunks.
@@ -447,9 +452,17 @@ class BlockVolume:
 
     async def _discard_piece(self, group: int, chunk: int, offset: int, length: int) -> None:
         try:
-            await self._data.mutate(MessageType.CHUNK_DISCARD, group, chunk, offset, length, b"")
+            await self._mutate(MessageType.CHUNK_DISCARD, group, chunk, offset, length, b"")
         except ChunkNotExist:
             return
+
+    async def _mutate(
+        self, kind: MessageType, group: int, chunk: int, offset: int, length: int, payload: Buffer
+    ) -> None:
+        try:
+            await self._data.mutate(kind, group, chunk, offset, length, payload)
+        finally:
+            self._reads.touch(group, chunk, offset, length)
 
     # ---- Partial blocks
 

@@ -462,6 +462,29 @@ class RaftHost:
         replica = self.engine.groups.get(group)
         return replica is not None and replica.raft is not None and replica.raft.lease_valid(self._monotonic())
 
+    def has_unapplied_commits(self, group: int) -> bool:
+        replica = self.engine.groups.get(group)
+        return replica is not None and replica.raft is not None and replica.raft.log.applied < replica.raft.log.commit
+
+    def is_intact(self, group: int) -> bool:
+        if not self._running:
+            return False
+        replica = self.engine.groups.get(group)
+        return replica is not None and replica.raft is not None and not replica.installing
+
+    def announce_commit(self, group: int, member_id: int) -> None:
+        replica = self.engine.groups.get(group)
+        if replica is not None and replica.raft is not None and replica.raft.role is Role.LEADER:
+            replica.raft.leadership.replication.announce_commit(member_id)
+            self.engine.mark_dirty(replica)
+            self.schedule()
+
+    def seconds_since_other_leader(self, group: int) -> float:
+        replica = self.engine.groups.get(group)
+        if replica is None or not replica.leading_term:
+            return 0.0
+        return float("inf") if replica.leading_term == 1 else self._monotonic() - replica.leading_since
+
     def read_barrier(self, group: int) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self._loop.create_future()
         try:

@@ -400,7 +400,7 @@ class MultiRaftEngine:
             if ready.entries or ready.hard_state is not None:
                 self._save(group, raft, ready)
             if ready.role is not None:
-                self._on_role_change(group, ready.role)
+                self._on_role_change(group, ready.role, now)
             if ready.membership is not None:
                 group.membership = ready.membership
                 group.machine.on_membership(ready.membership)
@@ -512,7 +512,7 @@ class MultiRaftEngine:
                     self._listener.done(proposal.token, result)
         self.applied_entries += len(entries)
 
-    def _on_role_change(self, group: Group, change: RoleChange) -> None:
+    def _on_role_change(self, group: Group, change: RoleChange, now: float) -> None:
         # The term in which the replica now leads, or 0 if it does not.
         leading_term = change.term if change.role is Role.LEADER else 0
         if group.leading_term and leading_term != group.leading_term:
@@ -520,6 +520,7 @@ class MultiRaftEngine:
         if leading_term != group.leading_term:
             group.leading_term = leading_term
             if leading_term:
+                group.leading_since = now
                 self.leaderships += 1
             group.machine.on_role(bool(leading_term), change.term)
 

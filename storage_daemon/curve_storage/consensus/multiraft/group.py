@@ -53,6 +53,7 @@ class Group:
         "halt",
         "id",
         "installing",
+        "leading_since",
         "leading_term",
         "log",
         "machine",
@@ -92,6 +93,8 @@ class Group:
         """The token of each pending read, by the ID that the Raft core has given it."""
         self.leading_term = 0
         """The term in which this member is the leader, or 0 if it is not the leader."""
+        self.leading_since = 0.0
+        """When this member became the leader in `leading_term`, in monotonic seconds."""
         self.dirty = False
         """Whether the group is queued for the engine's next flush."""
         self.halt: VersionHalt | None = None

@@ -120,6 +120,22 @@ class Replication:
         commit = min(self.log.commit, progress.match)
         self.out.send_heartbeat(member_id, last_sent=last_sent, commit=commit, stamp=self.clock.stamp())
 
+    def announce_commit(self, member_id: int) -> None:
+        """Send a member the commit index in an append without entries.
+
+        Unlike a heartbeat, this also commits the entries that the member has received but not yet acknowledged.
+        """
+        progress = self.progress.get(member_id)
+        if progress is None or progress.state != REPLICATE:
+            return
+        previous = progress.next - 1
+        term = self.log.term(previous)
+        if term is not None:
+            commit = min(self.log.commit, previous)
+            self.out.send_append(
+                member_id, [], previous_index=previous, previous_term=term, commit=commit, stamp=self.clock.stamp()
+            )
+
     def send_heartbeats(self) -> None:
         """Send a heartbeat to every member, and probe those again whose match index is unknown."""
         for member_id, progress in self.progress.items():

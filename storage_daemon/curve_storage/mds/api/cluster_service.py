@@ -161,7 +161,10 @@ class TopologyService(Service, rpc.TopologyServicer):
             ]
         else:
             keys = sorted(key for key in mds_context.tables.copysets if key[0] == request.pool_id)
-        return await convert.copysets(mds_context, keys)
+        reply = await convert.copysets(mds_context, keys)
+        if request.node:
+            convert.mark_near_members(reply, mds_context.tables, node=request.node, zone=request.zone)
+        return reply
 
     async def ListCopysets(self, request: pb.ListCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
         mds_context = self._leadership.term().context

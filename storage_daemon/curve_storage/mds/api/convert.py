@@ -281,6 +281,21 @@ def copyset(context: MdsContext, record: CopysetRecord) -> pb.Copyset:
     )
 
 
+def mark_near_members(reply: pb.GetCopysetsReply, tables: Tables, *, node: str, zone: str) -> None:
+    """Mark the members that are on a client's node or in its zone.
+
+    The zones of the node's own daemons take precedence over `zone`, because the cluster's specification can override
+    the label of a node. The zone of a local pool's disk is only the name of its node.
+    """
+    active = (each for each in tables.chunkservers.values() if each.admin != RETIRED and not each.is_local)
+    zones = {each.zone for each in active if each.machine == node} or {zone}
+    for described in reply.copysets:
+        for member in described.members:
+            if record := tables.chunkservers.get(member.chunkserver_id):
+                member.same_node = record.machine == node
+                member.same_zone = record.zone in zones
+
+
 def servers(context: MdsContext) -> list[pb.ServerInfo]:
     """Summarize the chunkservers and metaservers that are not retired, by machine and zone."""
     now = context.clock.monotonic()

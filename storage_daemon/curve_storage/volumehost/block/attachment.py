@@ -286,6 +286,8 @@ class Attachment(SupervisedProcess):
             arguments.append("--read-only")
         if state.shared:
             arguments.append("--shared")
+        if state.zone:
+            arguments.append(f"--zone={state.zone}")
         if state.backend is Backend.NBD:
             arguments += ["--nbd-socket", str(self.nbd_socket)]
         return state.generation, arguments

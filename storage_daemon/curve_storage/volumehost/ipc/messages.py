@@ -80,6 +80,8 @@ class Report(MountSummary, kw_only=True):
     """The volume's properties as text, so that even those of a newer version are kept, or None if it is not open."""
     throttled: float = 0.0
     """The total seconds that requests have waited for the volume's I/O limits."""
+    read_bytes: dict[str, int] = {}
+    """The bytes that were read from chunkservers, by their distance: "node", "zone" or "remote"."""
     fenced: bool = False
     """Whether all I/O fails, because the volume was deleted or attached to another node."""
     owner: bool = False

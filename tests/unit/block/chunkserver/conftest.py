@@ -119,6 +119,15 @@ class FakeHost:
     def lease_valid(self, group: int) -> bool:
         return self.leading and self.leased
 
+    def has_unapplied_commits(self, group: int) -> bool:
+        return False
+
+    def is_intact(self, group: int) -> bool:
+        return True
+
+    def seconds_since_other_leader(self, group: int) -> float:
+        return float("inf")
+
     async def read_barrier(self, group: int) -> None:
         if not self.leading:
             raise Aborted("leadership lost")

@@ -37,6 +37,7 @@ from curve_storage.errors import (
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
+from curve_storage.wire.replica_reads import REPLICA_READ_PREFIX
 from curve_storage.wire.token import Keyring, volume_scope
 from tests.unit.block.chunkserver.data_port_node import (
     VOLUME,
@@ -113,11 +114,13 @@ async def test_chunk_is_accessible_only_to_its_volume(node: Node, reopened: bool
         (MessageType.CHUNK_DISCARD, node.meta(1, 0, BLOCK_SIZE, volume=6), b""),
         (MessageType.CHUNK_DELETE, node.meta(1, 0, 0, volume=6), b""),
         (MessageType.CHUNK_READV, vector, b""),
+        (MessageType.REPLICA_READ, REPLICA_READ_PREFIX.pack(0, 1) + vector, b""),
         (MessageType.CHUNK_WRITEV, vector, block(2)),
     ):
         if reopened:  # as after a restart
             await node.machine.checkpoint()
             node.machine.load()
+        node.machine.stamp = 1
         with pytest.raises(PermissionDenied, match="chunk 1 is not allocated to volume 6"):
             await call(other, kind, meta, payload)
     assert await read(node, owner, 1, 0, BLOCK_SIZE) == block(1)

@@ -131,7 +131,7 @@ class ExternalPayloads:
             # Pinning keeps the file from being recycled. A new chunk gets its file now, unless few are left.
             if not chunks.pin_file(target.chunk):
                 return None
-            # Only the leader serves reads, so only its page cache is worth filling.
+            # Most followers serve no reads, so only the leader's page cache is worth filling.
             write = ChunkPayloadWrite(
                 chunks.path / chunk_file_name(target.chunk), target.offset, entry.payload, direct=not replica.leader
             )

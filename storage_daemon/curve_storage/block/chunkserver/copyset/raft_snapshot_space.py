@@ -150,6 +150,7 @@ class ReceiverSpace:
         del incoming.handles[name]
         self._old_files.append(copyset.chunks.replace_file(chunk_id, incoming.path / name, incoming.index))
         self.replaced_early[chunk_id] = copyset.applied
+        copyset.on_newer_data()
         # The replacement is a change of the whole chunk at the present log index. `overwritten_chunks` relies on this.
         copyset.changes.record(chunk_id, copyset.applied, offset=0, length=CHUNK_SIZE)
 

@@ -139,6 +139,8 @@ class Copyset(ReplicaFiles):
         """How often blocks were fetched from a peer, which may have applied more of the log than this replica."""
         self.confirmed_fetches = 0
         """The value of `fetches` when this replica last confirmed that it had applied every committed entry."""
+        self.stamp = 0
+        """The stamp of `wire.replica_reads`, or 0 until a read needs a new one."""
         self.checkpoint_lock = asyncio.Lock()
         """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         self.load()
@@ -157,6 +159,11 @@ class Copyset(ReplicaFiles):
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
         self.applied = self._durable = meta.index
         self.applied_term = meta.term
+        self.on_newer_data()
+
+    def on_newer_data(self) -> None:
+        """Record that the files may now have the effects of entries that this replica has not applied yet."""
+        self.stamp = 0
 
     # ---- Applying the log
 

@@ -251,6 +251,7 @@ class Repairer:
                     # The peer may be ahead of this replica, so the copy can have later writes. The count tells a read
                     # of a volume's snapshot to let this replica catch up first.
                     copyset.fetches += 1
+                    copyset.on_newer_data()
                     return blocks
                 except Corruption as error:
                     reasons[member_id] = error.what

@@ -1,4 +1,4 @@
-"""Build the chaos test's network, one namespace per daemon joined by a bridge, and inject network faults.
+"""Build a playground's network, one namespace per daemon or node joined by a bridge, and inject network faults.
 
 The run has a private mount namespace, so the files that pin the network namespaces disappear with its last process. A
 partition sets the bridge side of a veth pair down. One-way partitions and random packet loss use nftables inside the

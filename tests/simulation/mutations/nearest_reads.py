@@ -1,0 +1,80 @@
+"""Mutations of the rules that keep reads from the nearest replica linearizable."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver import replica_read_handlers
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.read_leases import ReadLeases
+from curve_storage.block.client import read_index
+from curve_storage.block.client.nearest_reads import NearestReads
+from curve_storage.block.client.read_index import ReadIndex
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.consensus.host.raft_host import RaftHost
+from tests.simulation.mutations.registry import CLUSTERS, NEAREST_READS, mutation
+
+
+@mutation("A replica answers a read before it has applied the read index", NEAREST_READS, "lagging")
+def replicas_ignore_the_read_index(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(replica_read_handlers, "has_applied", lambda *_: True)
+
+
+@mutation("A read index is used for blocks that the client has written since", CLUSTERS, "nearest reads")
+def read_indexes_outlive_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ReadIndex, "touch", lambda *_: None)
+
+
+@mutation("A read index is used for blocks that the client has read at the leader since", NEAREST_READS, "late write")
+def read_indexes_outlive_leader_reads(patch: pytest.MonkeyPatch) -> None:
+    touch = NearestReads.touch
+
+    async def mutate(self: BlockVolume, kind: Any, group: int, chunk: int, offset: int, length: int, data: Any) -> None:
+        await self._data.mutate(kind, group, chunk, offset, length, data)
+        touch(self._reads, group, chunk, offset, length)
+
+    patch.setattr(NearestReads, "touch", lambda *_: None)
+    patch.setattr(BlockVolume, "_mutate", mutate)
+
+
+@mutation("A read index is used for a segment that was allocated since", NEAREST_READS, "new segment")
+def read_indexes_outlive_allocations(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(NearestReads, "touch_segment", lambda *_: None)
+
+
+@mutation("A leader serves reads while followers have applied more than it has", NEAREST_READS, "slow leader")
+def leaders_read_behind_their_followers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftHost, "has_unapplied_commits", lambda *_: False)
+
+
+@mutation("A replica keeps its stamp when its files get ahead of its log", NEAREST_READS, "repair")
+def stamps_never_change(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Copyset, "on_newer_data", lambda _: None)
+
+
+@mutation("A takeover does not wait for the previous writer's read lease", NEAREST_READS, "takeover")
+def takeovers_ignore_read_leases(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ReadLeases, "grant", lambda *_: None)
+
+
+@mutation("A client uses its read lease on a copyset for too long", NEAREST_READS, "takeover")
+def volume_read_leases_last_too_long(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(read_index, "READ_LEASE_SECONDS", 4 * read_index.READ_LEASE_SECONDS)
+
+
+@mutation("A new leader assumes that its predecessor has granted no read lease", NEAREST_READS, "new leader")
+def new_leaders_forget_read_leases(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftHost, "seconds_since_other_leader", lambda *_: float("inf"))
+
+
+@mutation("A client that is not the only writer uses a read index for later reads", NEAREST_READS, "read-only")
+def every_reader_has_a_lease(patch: pytest.MonkeyPatch) -> None:
+    finish = ReadIndex.finish_renewal
+    patch.setattr(ReadIndex, "finish_renewal", lambda *arguments, has_lease: finish(*arguments, has_lease=True))
+
+
+@mutation("A follower learns of a commit only from the next heartbeat", NEAREST_READS, "read after write")
+def commits_are_not_announced(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftHost, "announce_commit", lambda *_: None)

@@ -1,0 +1,330 @@
+"""Test reads from the nearest replica, with the real MDS, chunkservers and client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.errors import Fenced
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
+from curve_storage.units import BLOCK_SIZE, GiB, KiB
+from curve_storage.wire.replica_reads import LEASE_EXPIRY_SECONDS
+from tests.simulation.cluster import simulation
+from tests.simulation.cluster.administrator import Administrator, run_scenario
+from tests.simulation.cluster.world import MDS, StorageMachine
+
+LARGE = 64 * KiB
+
+
+class Site:
+    """A cluster with one copyset and the volume /v, and a client on the node of a follower, `near`."""
+
+    def __init__(self, admin: Administrator) -> None:
+        self.admin = admin
+        self.world = admin.world
+        machines = self.world.chunkservers
+        (self.group,) = machines[0].server.copysets.by_group
+        (self.leader,) = [each for each in machines if each.server.copysets.by_group[self.group].leader]
+        self.near, self.far = [each for each in machines if each is not self.leader]
+        self.cluster = self.connect(node=self.near.process.name)
+
+    def connect(self, **place: str) -> Cluster:
+        return Cluster(ClientConfig(mds=list(MDS)), clock=self.admin.process, deadline=5.0, **place)
+
+    async def open(self, path: str = "/v", *, read_only: bool = False) -> BlockVolume:
+        """Open a volume on the follower's node, and read from that follower, which gives a writer a new lease."""
+        device = await BlockVolume.open(self.cluster, path=path, read_only=read_only, timeout=60)
+        await self.expect_near_read(device)
+        return device
+
+    async def expect_near_read(self, device: BlockVolume) -> None:
+        before = self.bytes_read("node")
+        await device.read(0, LARGE)
+        assert self.bytes_read("node") == before + LARGE, "the read did not stay on the node"
+
+    def bytes_read(self, distance: str) -> int:
+        return self.cluster.read_bytes_by_distance()[distance]
+
+    async def run_on(self, machine: StorageMachine, action: Callable[[], object]) -> None:
+        machine.process.loop.later(0, action)
+        await asyncio.sleep(0.005)
+
+    async def pause_applying(self, machine: StorageMachine, paused: bool = True) -> None:
+        await self.run_on(machine, lambda: machine.host.set_apply_paused(self.group, paused))
+
+    async def announce_commit(self, follower: StorageMachine) -> None:
+        await self.run_on(self.leader, lambda: self.leader.host.announce_commit(self.group, follower.host.member_id))
+        await asyncio.sleep(0.05)
+
+    async def take_over_and_write(self, letter: str) -> None:
+        request = pb.AttachVolumeRequest(
+            volume=pb.VolumeRef(path="/v"), holder=holder_messages.for_node("other"), force=True
+        )
+        await self.admin.call(self.admin.mds.namespace.AttachVolume, request)
+        await self.admin.write("/v", f"{letter}...")
+
+    def corrupt_first_block(self) -> None:
+        disk = self.near.disk
+        files = [file for name, file in disk.files(disk.root) if "/copysets/" in f"/{name}" and "/chunk_" in name]
+        (file,) = files
+        file.flip(DATA_START, 0)
+
+    @property
+    def now(self) -> float:
+        return self.world.scheduler.time
+
+
+def on_site(scenario: Callable[[Site], Awaitable[None]]) -> Callable[[], None]:
+    async def run(admin: Administrator) -> None:
+        await admin.create("/v", "aa..")
+        # Takeovers wait for the leases of a former leader only shortly after an election.
+        await asyncio.sleep(2 * LEASE_EXPIRY_SECONDS)
+        await scenario(Site(admin))
+
+    def test() -> None:
+        run_scenario(run, copysets=1)
+
+    return test
+
+
+def block(letter: str) -> bytes:
+    return letter.encode() * BLOCK_SIZE
+
+
+async def read(device: BlockVolume, offset: int = 0, length: int = BLOCK_SIZE) -> str:
+    """Read a range, and return the first letter of it."""
+    return chr((await device.read(offset, length))[0])
+
+
+async def batched(start: Callable[..., bool], device: BlockVolume, *arguments: Any) -> Any:
+    """Run one request through `start_read` or `start_write`."""
+    future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    assert start(*arguments, lambda data, error: future.set_exception(error) if error else future.set_result(data))
+    device.submit()
+    return await future
+
+
+# ---- Linearizability
+
+
+@on_site
+async def test_writes_and_discards_are_read_back_although_the_near_replica_lags(site: Site) -> None:
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await batched(device.start_write, device, 0, block("b"))
+    assert bytes(await batched(device.start_read, device, 0, BLOCK_SIZE)) == block("b")
+    await device.discard(BLOCK_SIZE, BLOCK_SIZE)
+    assert await read(device, BLOCK_SIZE) == "\0"
+    await device.write(2 * BLOCK_SIZE, block("c"))
+    assert await read(device, 2 * BLOCK_SIZE, LARGE) == "c"
+
+
+@on_site
+async def test_late_write_of_a_crashed_process_does_not_disappear_once_it_was_read(site: Site) -> None:
+    predecessor = await site.admin.open("/v")
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await predecessor.write(BLOCK_SIZE, block("b"))
+    # This write sends the next read to the leader.
+    await device.write(0, block("c"))
+    assert bytes(await device.read(0, 2 * BLOCK_SIZE)) == block("c") + block("b")
+    assert await read(device, BLOCK_SIZE) == "b"
+
+
+@on_site
+async def test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros(site: Site) -> None:
+    device = await site.open()
+    await site.pause_applying(site.near)
+    # Like a restore, this allocates and fills a segment without fencing the client's reads.
+    await site.admin.write("/v", "...b")
+    assert await read(device, GiB) == "b"
+
+
+@on_site
+async def test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned(site: Site) -> None:
+    at_leader = await site.admin.open("/v", read_only=True)
+    device = await site.open()
+    await site.pause_applying(site.leader)
+    writing = asyncio.ensure_future(device.write(0, block("b")))
+    await asyncio.sleep(0.3)
+    assert await read(device) == "b"
+    reading = asyncio.ensure_future(read(at_leader))
+    await asyncio.sleep(0.1)
+    await site.pause_applying(site.leader, False)
+    assert await reading == "b"
+    await writing
+
+
+@on_site
+async def test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time(site: Site) -> None:
+    predecessor = await site.admin.open("/v")
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await predecessor.write(0, block("b"))
+    await site.announce_commit(site.near)
+    # The follower can apply only what is on its disk, so it will write "b" over the repaired block, but not "c".
+    site.near.process.hang(True)
+    await predecessor.write(0, block("c"))
+    await site.announce_commit(site.far)
+    site.corrupt_first_block()
+    first = await read(device)
+    await site.pause_applying(site.near, False)
+    assert (first, await read(device)) == ("c", "c")
+
+
+async def expect_fenced_or(letter: str, device: BlockVolume) -> None:
+    with suppress(Fenced):
+        assert await read(device) == letter, "the fenced client has read outdated data"
+
+
+@on_site
+async def test_fenced_client_reads_nothing_old_from_a_replica_that_has_missed_the_fence(site: Site) -> None:
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await site.take_over_and_write("b")
+    await expect_fenced_or("b", device)
+
+
+@on_site
+async def test_takeover_waits_for_a_lease_that_a_former_leader_has_granted(site: Site) -> None:
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await site.run_on(site.leader, lambda: site.leader.host.transfer_leader(site.group, site.far.host.member_id))
+    await asyncio.sleep(0.05)
+    assert site.far.server.copysets.by_group[site.group].leader
+    await site.take_over_and_write("b")
+    await expect_fenced_or("b", device)
+
+
+@on_site
+async def test_takeover_does_not_wait_without_a_lease(site: Site) -> None:
+    await site.open()
+    await asyncio.sleep(LEASE_EXPIRY_SECONDS)
+    began = site.now
+    await site.take_over_and_write("b")
+    assert site.now - began < 0.3
+
+
+@on_site
+async def test_read_only_client_sees_each_write_of_another(site: Site) -> None:
+    writer = await site.admin.open("/v")
+    reader = await site.open(read_only=True)
+    await writer.write(0, block("b"))
+    await site.expect_near_read(reader)
+    await site.pause_applying(site.near)
+    await writer.write(0, block("c"))
+    assert (await read(reader), await read(reader, 0, LARGE)) == ("c", "c")
+
+
+@on_site
+async def test_volumes_with_layers_are_read_on_the_node_even_after_a_repair(site: Site) -> None:
+    admin = site.admin
+    await admin.snapshot("/v@s")
+    await admin.write("/v", ".b..")
+    await admin.clone("/v@s", "/c")
+    await admin.write("/c", ".c..")
+    site.corrupt_first_block()
+
+    async def expect(path: str, letters: str) -> None:
+        device = await site.open(path)
+        assert bytes(await device.read(0, 2 * BLOCK_SIZE)) == block(letters[0]) + block(letters[1])
+        await device.close()
+
+    repairing = await BlockVolume.open(site.cluster, path="/v")
+    assert await read(repairing, 0, LARGE) == "a"
+    await repairing.close()
+    await expect("/v", "ab")
+    await expect("/c", "ac")
+    await admin.rollback("/v@s")
+    await expect("/v", "aa")
+    assert site.bytes_read("remote") <= LARGE
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_random_runs_with_faults_and_takeovers_are_linearizable(seed: int) -> None:
+    simulation.run(seed, 300, "nearest reads")
+
+
+# ---- Speed
+
+
+@on_site
+async def test_large_read_right_after_a_write_stays_on_the_node_and_waits_for_no_heartbeat(site: Site) -> None:
+    device = await site.open()
+    for letter in "bcdefghijk":
+        await device.write(0, block(letter))
+        began = site.now
+        assert await read(device, 0, LARGE) == letter
+        assert site.now - began < 0.03
+    assert site.bytes_read("remote") == 0
+
+
+@on_site
+async def test_small_reads_stay_on_the_node_across_leases_and_beside_writes(site: Site) -> None:
+    device = await site.open()
+    for _ in range(200):
+        await device.write(LARGE, block("b"))
+        assert bytes(await batched(device.start_read, device, 0, BLOCK_SIZE)) == block("a")
+        await asyncio.sleep(0.02)
+    assert site.bytes_read("remote") == 0
+
+
+@on_site
+async def test_node_without_a_replica_reads_in_its_zone(site: Site) -> None:
+    site.cluster = site.connect(node="diskless", zone=site.near.process.name.replace("cs", "zone"))
+    device = await BlockVolume.open(site.cluster, path="/v")
+    assert await read(device, 0, LARGE) == "a"
+    assert site.cluster.read_bytes_by_distance() == {"node": 0, "zone": LARGE, "remote": 0}
+
+
+@pytest.mark.parametrize("fault", ["frozen", "dead", "lagging"])
+def test_faulty_near_replica_delays_few_reads_and_is_used_again_afterwards(fault: str) -> None:
+    @on_site
+    async def scenario(site: Site) -> None:
+        device = await site.open()
+        process = site.near.process
+        if fault == "frozen":
+            process.paused_until = site.now + 5.0
+        elif fault == "dead":
+            site.world.kill(process, power=True, silent=5.0)
+            site.world.scheduler.later(5.0, process.start)
+        else:
+            process.hang(True)
+            site.world.scheduler.later(5.0, lambda: process.hang(False))
+        await device.write(LARGE, block("b"))
+        latencies = []
+        end = site.now + 5.0
+        while (began := site.now) < end:
+            assert bytes(await batched(device.start_read, device, 0, BLOCK_SIZE)) == block("a")
+            latencies.append(site.now - began)
+        assert max(latencies) < 0.25
+        assert 1 <= sum(each > 0.02 for each in latencies) <= 3
+        await asyncio.sleep(20.0)
+        await site.expect_near_read(device)
+
+    scenario()
+
+
+CHECKS = {
+    "lagging": test_writes_and_discards_are_read_back_although_the_near_replica_lags,
+    "late write": test_late_write_of_a_crashed_process_does_not_disappear_once_it_was_read,
+    "new segment": test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros,
+    "slow leader": test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned,
+    "repair": test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time,
+    "takeover": test_fenced_client_reads_nothing_old_from_a_replica_that_has_missed_the_fence,
+    "new leader": test_takeover_waits_for_a_lease_that_a_former_leader_has_granted,
+    "read-only": test_read_only_client_sees_each_write_of_another,
+    "read after write": test_large_read_right_after_a_write_stays_on_the_node_and_waits_for_no_heartbeat,
+}
+"""The scenarios that must detect the mutations of reads from the nearest replica."""
