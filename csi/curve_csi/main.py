@@ -81,7 +81,8 @@ class Driver:
             self._cluster = Cluster(self._load_client_config())
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(create_recovery(options, self._cluster).run()))
-            # Every replication needs block volumes. One controller handles the PVCs of both drivers.
+            # Every replication needs block volumes, so the block driver's process handles the PVCs of both drivers.
+            # `kind` is also "block" in a process that serves both.
             if options.replication_namespace and options.kind == "block":
                 self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
                 drivers = {each.kind: each.driver for each in options.for_each_driver()}
@@ -108,8 +109,8 @@ class Driver:
                 host,
                 int(port),
                 metrics.registry(),
-                lambda: None,
-                self._readiness_problem,
+                health=lambda: None,  # The process is healthy whenever it answers.
+                ready=self._readiness_problem,
                 credentials=CredentialFiles(self._find_tls_files),
             )
             await self._http.start()

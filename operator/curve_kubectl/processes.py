@@ -122,7 +122,8 @@ def _run(options: Sequence[str], arguments: Sequence[str], stdin: str = "", time
     if process.returncode:
         errors = error_output.decode(errors="replace")
         kind = next((kind for phrase, kind in _ERRORS.items() if phrase in errors), CurveError)
-        # The cause is at the end, after kubectl's retries or a traceback.
+        # The cause is at the end, after kubectl's retries or a traceback. Leave out the frame of a box that is drawn
+        # around it, and the line "command terminated with exit code 1", which `kubectl exec` adds.
         lines = [line for line in errors.splitlines() if re.search(r"\w", line) and "exit code" not in line]
         raise kind(lines[-1].strip("│ ") if lines else f"exit status {process.returncode}", where=where)
     return output.decode(errors="replace")

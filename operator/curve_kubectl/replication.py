@@ -201,26 +201,7 @@ class _Operation:
         that makes the provisioner retry. The result is False if no node can be chosen without a pod.
         """
         if claim is None:
-            manifest = claim_backups.build_replicated_claim(entry.manifest, entry.name, user.namespace)
-            old = manifest["spec"].get("storageClassName", "")
-            # The class is that of --class, or for a block PVC that of the CurveReplication, or else the original one.
-            name = self._classes.get(old) or (entry.volume and self.spec.storage_class_name) or old
-            pod = self._kubectl.require(Deployment, "curve-csi-controller").spec.template
-            # The class must belong to Curve's driver for this kind of PVC. Any other would provide an empty volume.
-            # `find_drivers` gives True for the file system driver and False for the block driver, and omits others.
-            if restore.find_drivers([pod]).get(classes.get(name, StorageClass()).provisioner) != bool(entry.shared):
-                raise NotFound(
-                    f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME"
-                )
-            # `entry.volume` is the volume's ID, which contains the name of its pool. A standby's copies are in a
-            # replicated pool, so only a former primary can have a local volume.
-            if entry.volume and not is_local_pool(entry.volume) and self._is_local(classes[name]):
-                raise FailedPrecondition(
-                    f"the StorageClass {name} has local volumes, but the copy is in a replicated pool",
-                    todo=f"Use --class {old}=NAME",
-                )
-            manifest["spec"]["storageClassName"] = name
-            user.create(manifest)
+            self._create_claim(user, entry, classes)
             return True
         wanted = claim.spec.volume_attributes_class_name
         if wanted and all(each.name != wanted for each in user.list(VolumeAttributesClass)):
@@ -239,6 +220,29 @@ class _Operation:
         elif storage_class and _RETRY not in annotations:
             user.annotate(claim, {_RETRY: "promoted", _PROVISIONER: storage_class.provisioner})
         return True
+
+    def _create_claim(self, user: Kubectl, entry: ClaimStatus, classes: Mapping[str, StorageClass]) -> None:
+        """Create the PVC of an entry. Raises CurveError if its StorageClass could not give it the reserved data."""
+        manifest = claim_backups.build_replicated_claim(entry.manifest, entry.name, user.namespace)
+        old = manifest["spec"].get("storageClassName", "")
+        # The class is that of --class, or for a block PVC that of the CurveReplication, or else the original one.
+        name = self._classes.get(old) or (entry.volume and self.spec.storage_class_name) or old
+        controller_pod = self._kubectl.require(Deployment, "curve-csi-controller").spec.template
+        # The class must belong to Curve's driver for this kind of PVC. Any other would provide an empty volume.
+        # `find_drivers` gives True for the file system driver and False for the block driver, and omits others.
+        provisioner = classes.get(name, StorageClass()).provisioner
+        is_filesystem_driver = restore.find_drivers([controller_pod]).get(provisioner)
+        if is_filesystem_driver != bool(entry.shared):
+            raise NotFound(f"this Curve cluster has no suitable StorageClass {name!r}", todo=f"Use --class {old}=NAME")
+        # `entry.volume` is the volume's ID, which contains the name of its pool. A standby's copies are in a
+        # replicated pool, so only a former primary can have a local volume.
+        if entry.volume and not is_local_pool(entry.volume) and self._is_local(classes[name]):
+            raise FailedPrecondition(
+                f"the StorageClass {name} has local volumes, but the copy is in a replicated pool",
+                todo=f"Use --class {old}=NAME",
+            )
+        manifest["spec"]["storageClassName"] = name
+        user.create(manifest)
 
     def _is_local(self, storage_class: StorageClass) -> bool:
         name = storage_class.parameters.get("pool", DEFAULT_POOL)

@@ -44,6 +44,7 @@ def check_unused(cluster: CurveCluster) -> None:
     if confirmed or cluster.spec.get("cleanupConfirm") == "Confirm":
         return
     status = read_status(ClusterStatus, cluster.status)
+    # The volumes that serve as the object store of a file system are judged with that file system instead.
     volumes = max(status.volumes - status.store_volumes, 0)
     filesystems = status.filesystems_in_use
     if volumes or filesystems:

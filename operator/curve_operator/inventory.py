@@ -191,11 +191,10 @@ def _select_claims(
 ) -> list[kube.Claim]:
     """Return the claims of this cluster's drivers, and the unbound ones whose class or Curve driver is missing."""
     pods = _of_kind(objects, Pod)
-    # `own` are the CSI drivers that this installation serves, and `served` those that any installation of Curve does.
-    own = {name for pod in pods if component_of(pod, namespace) for name in _drivers_of(pod)}
-    # Only administrators can create a CurveCluster, so its namespace is not a tenant's.
-    homes = {namespace, *(each.namespace for each in _of_kind(objects, CurveCluster))}
-    served = {name for home in homes for pod in pods if component_of(pod, home) for name in _drivers_of(pod)}
+    own_drivers = _drivers_served_from(pods, {namespace})
+    # Only administrators can create a CurveCluster, so the pods in its namespace are not a tenant's forgery.
+    cluster_namespaces = {namespace, *(each.namespace for each in _of_kind(objects, CurveCluster))}
+    drivers_of_any_cluster = _drivers_served_from(pods, cluster_namespaces)
     provisioners = {each.name: each.provisioner for each in classes}
     volumes = {each.name: each for each in _of_kind(objects, PersistentVolume)}
     claims = []
@@ -210,9 +209,15 @@ def _select_claims(
         # None means that the claim is unbound and its StorageClass does not exist.
         driver = claim.driver if volume else provisioners.get(claim.storage_class)
         # A Curve driver that no pod serves is included, because its absence is what a diagnosis must report.
-        if driver is None or driver in own or ("curve" in driver and driver not in served):
+        if driver is None or driver in own_drivers or ("curve" in driver and driver not in drivers_of_any_cluster):
             claims.append(claim)
     return claims
+
+
+def _drivers_served_from(pods: Sequence[Pod], namespaces: Iterable[str]) -> set[str]:
+    """Return the names of the CSI drivers that Curve's pods in these namespaces serve."""
+    curve_pods = (pod for namespace in namespaces for pod in pods if component_of(pod, namespace))
+    return {name for pod in curve_pods for name in _drivers_of(pod)}
 
 
 def _is_migrating(claim: PersistentVolumeClaim, volume: PersistentVolume | None, namespace: str) -> bool:

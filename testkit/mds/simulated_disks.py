@@ -16,7 +16,7 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark
+from curve_storage.mds.topology.metadata_mark import NO_MARK, MetadataMark
 from curve_storage.mds.topology.orders import Order, OrderKind
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.model import StepKind

@@ -183,6 +183,7 @@ async def read_marker(device: str) -> list[int]:
     found = _MARK.fullmatch(await read(device, marker_offset(size), MARK_SIZE))
     if found is None:
         return []
+    # A volume never shrinks, so no attempt on this device can have seen a larger size.
     return [recorded for recorded in map(int, found.group(1).split()) if recorded <= size]
 
 

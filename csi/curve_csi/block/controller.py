@@ -157,16 +157,17 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         name = wanted.pool
         node = placement.selected_node(request.accessibility_requirements, self._backend.driver)
         # A creation that has begun must continue on its node, even if that node's pool no longer looks usable.
-        is_copying_here = self._sources.is_copying(wanted.path)
-        may_be_copying_elsewhere = request.HasField("volume_content_source") and not is_copying_here
-        # The copy of another controller shows as an unfinished volume under a temporary path.
-        existing = await self._sources.find_local_copy(wanted.path) if may_be_copying_elsewhere else None
+        is_this_controller_copying = self._sources.is_copying(wanted.path)
+        existing = None
+        if request.HasField("volume_content_source") and not is_this_controller_copying:
+            # The copy of another controller shows as an unfinished volume under a temporary path.
+            existing = await self._sources.find_local_copy(wanted.path)
         if existing is None:
             with suppress(NotFound):
                 existing = await self._backend.get_by_path(wanted.path)
         if existing is not None:
             node = split_pool_name(existing.pool)[1] or node
-        has_begun = is_copying_here or existing is not None
+        has_begun = is_this_controller_copying or existing is not None
         if not has_begun:
             placement.require_usable(pools, name, node)
         wanted.pool = local_pool_name(name, node)

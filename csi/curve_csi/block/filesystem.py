@@ -84,11 +84,16 @@ async def _is_unfinished(device: str, kind: str, words: Sequence[str], written: 
     """Return whether all content of a device without a signature came from an interrupted mkfs. Raises Unavailable."""
     sizes = await blank_check.read_marker(device)
     # mkfs writes the superblock last. If that area has any content, a file system may have been completed and used.
-    if not sizes or any((await blank_check.read(device, 0, blank_check.MARK_SIZE))[:SUPERBLOCK]):
+    if not sizes or any((await _read_first_block(device))[:SUPERBLOCK]):
         return False
     # The marker has the device's size at each attempt. Everything that none of those attempts wrote must be zeros.
     parts = [part for size in sizes for part in await mkfs.written_ranges(kind, words, size)]
     return await blank_check.is_blank(device, everywhere=written, exclude=parts)
+
+
+async def _read_first_block(device: str) -> bytes:
+    """Return the first 4 KiB of a device, which contain the superblock. A direct read cannot be shorter."""
+    return await blank_check.read(device, 0, 4096)
 
 
 async def _signature(device: str) -> dict[str, str]:
@@ -161,7 +166,7 @@ async def _replay_fast_commits(device: str) -> bool:
 
     The mount is in this container's private TMPDIR, so it disappears with the container.
     """
-    if not has_fast_commits(await blank_check.read(device, 0, 4096)):
+    if not has_fast_commits(await _read_first_block(device)):
         return True
     directory = tempfile.mkdtemp(prefix="replay-")
     try:
@@ -169,7 +174,7 @@ async def _replay_fast_commits(device: str) -> bool:
     finally:
         await mounts.unmount(directory)
         mounts.remove_mount_point(directory)
-    return not has_fast_commits(await blank_check.read(device, 0, 4096))
+    return not has_fast_commits(await _read_first_block(device))
 
 
 def has_fast_commits(start: bytes) -> bool:
@@ -208,7 +213,7 @@ async def _check(device: str) -> None:
 
 async def is_resize_interrupted(device: str) -> bool:
     """Return whether an offline resize of ext4 was started and did not finish."""
-    return (await blank_check.read(device, 0, 4096))[LAST_MOUNTED].rstrip(b"\0") == RESIZE_MARKER.encode()
+    return (await _read_first_block(device))[LAST_MOUNTED].rstrip(b"\0") == RESIZE_MARKER.encode()
 
 
 async def _set_last_mounted(device: str, text: str) -> None:

@@ -19,6 +19,8 @@ EVENT = "CurveVolumeBroken"
 MAX_DELAY = 900.0
 """The most seconds that a restart is delayed because the volume keeps breaking."""
 _DELAY_FACTOR = 4
+_MAX_DELAY_EXPONENT = 10
+"""Keeps the power of `_DELAY_FACTOR` within the range of a float, however often a volume breaks."""
 _FORGET_AFTER = 3600.0
 """Seconds without a report after which the earlier failures of a volume stop counting."""
 _RECHECK_INTERVAL = 30.0
@@ -111,4 +113,4 @@ class BrokenVolumeRecovery:
         The first failure waits for one grace period, the second for 4 and the third for 16, up to MAX_DELAY.
         """
         failures = sum(each.failures for (_, number), each in self._volumes.items() if number == volume_id)
-        return float(min(self._grace_period * _DELAY_FACTOR ** min(failures - 1, 10), MAX_DELAY))
+        return float(min(self._grace_period * _DELAY_FACTOR ** min(failures - 1, _MAX_DELAY_EXPONENT), MAX_DELAY))

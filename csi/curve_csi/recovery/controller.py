@@ -1,4 +1,18 @@
-"""Run the recovery loops, each at its own interval, so that a slow one does not delay the others."""
+"""Run the recovery loops, each at its own interval, so that a slow one does not delay the others.
+
+    Loop             What it does
+    dead mounts      Recreates the pods whose mounts were fenced.
+    claim labels     Keeps the labels up to date that name the PVC of each volume.
+    lost nodes       Fences the nodes that have stopped sending heartbeats, and deletes their pods.
+    taints           Removes the taint that kept pods off a fenced node, once it is no longer needed.
+    broken volumes   Restarts the pods of a volume whose file system has become read-only or has shut down.
+    restores         Shows the progress of a restore from a backup as events on its PVC.
+    holders          Detaches the volumes whose VolumeAttachment was force-deleted (*orphaned* attachments).
+
+`options.recover` has the names of the drivers to look after, by their kind: "block" or "fs". `options.node_loss_after`
+is the number of seconds without heartbeats after which a node can be declared lost, or 0 if none ever is. The
+*inventory* is the MDS's list of the volumes and mounts of each node.
+"""
 
 from __future__ import annotations
 
@@ -73,10 +87,14 @@ class Recovery:
         async def check_lost_nodes() -> None:
             inventory = await node_inventory.fetch_inventory(cluster, options.node_loss_after)
             await lost.reconcile(inventory)
+            # The next check is useless until some node can have been silent for long enough. `_repeat` waits for one
+            # interval of that time, and the rest passes here. `idle` keeps this wait from counting as a hung loop.
+            extra_pause = max(0.0, lost.seconds_until_suspect(inventory) - timing.lost_node_interval)
             with idle():
-                await asyncio.sleep(max(0.0, lost.seconds_until_suspect(inventory) - timing.lost_node_interval))
+                await asyncio.sleep(extra_pause)
 
         async def check_dead_mounts() -> None:
+            # A fenced volume is attached but no longer open, so the volumes that are open need not be listed.
             await dead.reconcile(await node_inventory.fetch_inventory(cluster, node_inventory.ONLY_UNOPENED))
 
         async def check_labels() -> None:

@@ -182,18 +182,16 @@ class LostNodeRecovery:
             # The node does not belong to this Kubernetes cluster.
             return True
         # Mounts elsewhere on the node were not made by the driver, and are left alone.
-        mounts = [each for each in holder.mounts if Path(each.path).is_relative_to(self._mounts)]
-        # Include volumes that a pod uses although their VolumeAttachment has been removed.
-        used = {volume.id for volume in holder.volumes if any(volume.id in pod.volumes for pod in node_pods)}
-        # No other node can take over a local volume, and fencing it would wait for the lost node's own disk.
-        local = {volume.id for volume in holder.volumes if is_local_pool(volume.pool)}
-        # What cannot be fenced or deleted drops out of the plan, and waits for the next attempt.
-        plan = pod_policy.plan(node_pods, (used | attachments.keys()) - local, {each.filesystem for each in mounts})
-        mounts = [each for each in mounts if each.filesystem in plan.filesystems]
+        driver_mounts = [each for each in holder.mounts if Path(each.path).is_relative_to(self._mounts)]
+        volumes = _fenceable_volumes(holder, node_pods, attachments)
+        plan = pod_policy.plan(node_pods, volumes, {each.filesystem for each in driver_mounts})
+        # A pod is `recreated` only because a mount is in the plan, so such pods need no test of their own here.
+        mounts = _planned_mounts(plan, driver_mounts)
         if plan.volumes or mounts or plan.moved:
             plan = await self._fence(name, plan, mounts)
-            mounts = [each for each in mounts if each.filesystem in plan.filesystems]
-        # Fencing may have failed for everything, so the plan is tested again.
+            mounts = _planned_mounts(plan, mounts)
+        # What could not be fenced has left the plan, which may now be empty. A `recreated` pod stays in it if its mount
+        # was fenced, even if that mount has left the plan with a pod that cannot be moved yet.
         if plan.volumes or mounts or plan.moved or plan.recreated:
             plan = await self._move_pods(inventory, holder, plan, mounts, attachments)
         for pod, reason in plan.left:
@@ -229,9 +227,8 @@ class LostNodeRecovery:
         )
         for number in plan.volumes & attachments.keys():
             await objects.delete_attachment(attachments[number])
-        for mount in mounts:
-            if mount.filesystem in plan.filesystems:
-                await self._release(mount)
+        for mount in _planned_mounts(plan, mounts):
+            await self._release(mount)
         return plan
 
     async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
@@ -298,3 +295,19 @@ class LostNodeRecovery:
             message = f"The pod was deleted so that it is recreated: its mount was fenced with node {name}"
             events.append(self._objects.record_event(pod, "CurveMountDead", message))
         await asyncio.gather(*events)
+
+
+def _fenceable_volumes(
+    holder: mds.HoldingNode, pods: Sequence[pod_policy.Pod], attachments: Mapping[int, VolumeAttachment]
+) -> set[int]:
+    """Return the IDs of the volumes that Kubernetes uses on a lost node and that another node could take over."""
+    # Include volumes that a pod uses although their VolumeAttachment has been removed.
+    used = {volume.id for volume in holder.volumes if any(volume.id in pod.volumes for pod in pods)}
+    # No other node can take over a local volume, and fencing it would wait for the lost node's own disk.
+    local = {volume.id for volume in holder.volumes if is_local_pool(volume.pool)}
+    return (used | attachments.keys()) - local
+
+
+def _planned_mounts(plan: pod_policy.Plan, mounts: Sequence[mds.HeldMount]) -> list[mds.HeldMount]:
+    """Return the mounts whose file systems are still in the plan."""
+    return [each for each in mounts if each.filesystem in plan.filesystems]

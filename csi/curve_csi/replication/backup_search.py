@@ -57,7 +57,8 @@ class BackupSearch:
             if entry.shared is None:
                 return entry
             last = earlier.get(entry.name, entry)
-            # The driver may have begun to restore a PVC that is still waiting at the primary, so its backup must stay.
+            # After a promotion, the CSI driver restores each PVC from the backup in its entry. Until the PVC is Bound,
+            # that restore may be running, so the entry must not switch to a newer backup.
             is_still_waiting = entry.state != "Bound" and last.state != "Bound"
             if is_established_primary and is_still_waiting and last.backup:
                 return entry.model_copy(update={"backup": last.backup, "backup_time": last.backup_time})
@@ -97,8 +98,8 @@ class BackupSearch:
         found = [each for each in listed if each.cluster_id == source.cluster and each.state == backups_pb2.STATE_DONE]
         if source.final:
             # A user can demote a demoted site again, to save files that were written to its shared PVCs since. That
-            # makes a newer `final-...` backup. But only a primary can change the description, so `source.final` still
-            # names the first one. The newer ones are found by their names.
+            # makes a newer `final-...` backup. But only a primary can publish a changed `SharedSource`, so
+            # `source.final` still names the first one. The newer ones are found by their names.
             final = await client.rpc.Get(backups_pb2.BackupRef(backup=source.final))
             later = [each for each in found if each.name.startswith("final-") and each.created_ms > final.created_ms]
             found = [final, *later]

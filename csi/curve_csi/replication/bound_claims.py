@@ -1,17 +1,17 @@
 """Assess a PVC of a replication that is bound to a PersistentVolume. This performs no I/O.
 
-The *source* of a PVC is the block volume (`entry.volume`) or directory (`entry.shared`) that is replicated under its
-name. At the primary, a bound PVC's volume normally becomes the source. At a standby, it is only compared with it.
+A replication's status has an *entry* for each PVC, and is rebuilt in every *round*. `case.entry` is the entry in the
+making, and `case.last` that of the previous round. An entry names two things, which are normally the same:
 
-`case.entry` is the PVC's status in the making, and `case.last` its status in the previous round. A user can *exempt* a
-PVC from the replication with an annotation. The states are:
+- The *source*: the block volume (`volume`) or directory (`shared`) that is replicated under the PVC's name, if any.
+- `bound_to`: the PersistentVolume that the PVC has.
 
-    Bound        It has the replicated data.
-    Reserved     The data waits for it.
-    Releasing    It was deleted, but it or its PersistentVolume still exists.
-    Missing      It waits, but there is no data.
-    Conflict     It has other data, or cannot use the replicated data.
-    Unsupported  It cannot be replicated.
+If they differ, one must give way. At the primary, the PVC's volume normally becomes the new source, because a user has
+created the PVC again. But suppose that after a failover, Kubernetes binds the PVC to an empty volume instead of the
+replicated one. Adopting that would lose the data, so the PVC has the state Conflict. A standby never adopts a volume.
+
+A user can *exempt* a PVC from the replication with an annotation. `case.standing` is this site's role: NEW_PRIMARY is
+the first round of a new resource, as in a rebuilt Kubernetes cluster, and JUST_PROMOTED the first after a promotion.
 """
 
 from __future__ import annotations
@@ -33,8 +33,10 @@ def assess_bound(case: ClaimCase, *, is_selected: bool) -> ClaimStatus | None:
     if case.standing is Standing.STANDBY or _has_missed_its_data(case):
         return _compare_with_source(case)
     if is_selected:
-        return _make_source(case)
-    if is_exempt(case.observed.claims[case.entry.name]) or (entry := _make_source(case)) is None:
+        return _adopt_as_source(case)
+    if _is_exempt(case):
+        return None
+    if (entry := _adopt_as_source(case)) is None:
         return None
     # The PVC stays in the replication although the selector does not match it, because labels that were added by hand
     # are missing after a failover, or after Git has been applied again.
@@ -42,32 +44,39 @@ def assess_bound(case: ClaimCase, *, is_selected: bool) -> ClaimStatus | None:
     return entry.model_copy(update={"message": entry.message or note})
 
 
-def _has_missed_its_data(case: ClaimCase) -> bool:
-    """Return whether a PVC at the primary should have received the replicated data, but is bound to another volume.
+def _is_exempt(case: ClaimCase) -> bool:
+    return is_exempt(case.observed.claims[case.entry.name])
 
-    Making that volume the source would lose the data.
-    """
-    entry = case.entry
-    last = case.last
-    claim = case.observed.claims[entry.name]
-    if is_exempt(claim):
+
+def _has_missed_its_data(case: ClaimCase) -> bool:
+    """Return whether a PVC at the primary should have received the replicated data, but is bound to another volume."""
+    if _is_exempt(case):
         return False
+    last = case.last
     differs_from_source = case.has_source and not case.is_bound_to_source
+    # The PVC had no entry, so it is new and is adopted. But if the resource itself is new, no PVC had an entry, and
+    # nothing shows that a user has given up the source.
     if last is None:
-        # Normally the PVC is new, and is accepted. But if the resource is new, nobody has given up the source.
         return case.standing is Standing.NEW_PRIMARY and differs_from_source
-    if last.state == "Conflict" and last.bound_to == entry.bound_to:
-        # A conflict lasts for as long as the PVC keeps that volume, even after a promotion.
+    # A conflict lasts for as long as the PVC keeps that volume, even after a promotion.
+    if last.state == "Conflict" and last.bound_to == case.entry.bound_to:
         return True
-    was_accepted = bool(last.bound_to) and last.state != "Conflict"
-    if was_accepted:
-        # The last data that arrives before a promotion may bring another source.
+    # The PVC was bound without a conflict. Only the last data that arrives before a promotion can bring another source.
+    if last.state != "Conflict" and last.bound_to:
         return case.standing is Standing.JUST_PROMOTED and differs_from_source
-    # The PVC has just been bound, and Kubernetes may have chosen any available PersistentVolume of its class. Unless a
-    # block volume was waiting for it, one that was provisioned for this very PVC is right too, as after the restore of
-    # a backup. The provisioner names that after the PVC's UID.
-    is_provisioned_for_it = not entry.volume and entry.bound_to.endswith(claim.uid)
-    return not is_provisioned_for_it and not case.is_bound_to_source
+    # The PVC was waiting for the data, and has been bound since the last round.
+    return not _has_got_the_awaited_volume(case)
+
+
+def _has_got_the_awaited_volume(case: ClaimCase) -> bool:
+    """Return False if Kubernetes has bound a waiting PVC to some other available PersistentVolume of its class."""
+    if case.is_bound_to_source:
+        return True
+    # A replicated block volume was waiting, and no other will do.
+    if case.entry.volume:
+        return False
+    # A directory is restored from a backup into a volume that is provisioned for this PVC, and named after its UID.
+    return case.entry.bound_to.endswith(case.observed.claims[case.entry.name].uid)
 
 
 def _compare_with_source(case: ClaimCase) -> ClaimStatus | None:
@@ -83,36 +92,49 @@ def _compare_with_source(case: ClaimCase) -> ClaimStatus | None:
     if case.has_source:
         problem = f"it is bound to {entry.bound_to}, which does not have the primary's data"
         return case.with_state("Conflict", f"{problem}. Save what you need from it, and delete the PVC and its pods")
-    if is_exempt(claim):
+    if _is_exempt(case):
         return None
     problem = f"it is bound to {entry.bound_to}, but the primary has sent no such PVC"
     return case.with_state("Conflict", f"{problem}. Delete it or, to keep it, {OPT_OUT}")
 
 
-def _make_source(case: ClaimCase) -> ClaimStatus | None:
+def _adopt_as_source(case: ClaimCase) -> ClaimStatus | None:
     """Return the entry that makes a bound PVC's volume the source of its data, or None to leave the PVC out."""
-    entry = case.entry
-    last = case.last
+    name = case.entry.name
     observed = case.observed
-    claim = observed.claims[entry.name]
-    # The standby creates its PVC from these fields.
-    portable = json.loads(labels_of(claim)[MANIFEST_LABEL])
-    portable["size"] = claim.spec.resources.requests.storage
-    manifest = json.dumps(portable, separators=(",", ":"))
-    bound = ClaimStatus(name=entry.name, state="Bound", bound_to=entry.bound_to, manifest=manifest)
-    if volume := observed.find_block_volume(entry.name):
+    bound = ClaimStatus(name=name, state="Bound", bound_to=case.entry.bound_to, manifest=_encode_manifest(case))
+    if volume := observed.find_block_volume(name):
         return bound.model_copy(update={"volume": volume})
-    if path := observed.find_directory(entry.name):
-        # `origin`, the backup from which the volume was restored, stands in for it until it has a backup of its own.
-        origin = last.backup if last and last.state == "Reserved" and not is_exempt(claim) else ""
-        # In later rounds the PVC is no longer Reserved, and the origin is carried over from the description.
-        if entry.shared and case.is_bound_to_source:
-            origin = entry.shared.origin
-        return bound.model_copy(update={"shared": SharedSource(cluster=observed.cluster, path=path, origin=origin)})
-    if is_exempt(claim):
+    if path := observed.find_directory(name):
+        shared = SharedSource(cluster=observed.cluster, path=path, origin=_find_origin(case))
+        return bound.model_copy(update={"shared": shared})
+    # The volume is not one that this cluster can replicate.
+    if _is_exempt(case):
         return None
-    # The PVC's volume cannot be replicated. That is a conflict if other data is waiting for this name.
+    # Replicated data is waiting for this name, which makes it a conflict.
     if case.has_source:
         return _compare_with_source(case)
     note = f"this cluster cannot replicate its volume. To leave it out, {OPT_OUT}"
     return bound.model_copy(update={"state": "Unsupported", "message": note})
+
+
+def _encode_manifest(case: ClaimCase) -> str:
+    """Return the fields from which the standby creates its PVC: those that a backup records, and the size."""
+    claim = case.observed.claims[case.entry.name]
+    fields = json.loads(labels_of(claim)[MANIFEST_LABEL])
+    fields["size"] = claim.spec.resources.requests.storage
+    return json.dumps(fields, separators=(",", ":"))
+
+
+def _find_origin(case: ClaimCase) -> str:
+    """Return the backup from which a PVC's directory was restored, or "".
+
+    Directories reach the standby as backups. The origin stands in until the directory has a backup of its own.
+    """
+    # The directory is already the source, so it keeps the origin that an earlier round has recorded.
+    if case.entry.shared and case.is_bound_to_source:
+        return case.entry.shared.origin
+    # In the last round, a backup was *reserved* for the PVC. It was restored unless the PVC is exempt.
+    if case.last and case.last.state == "Reserved" and not _is_exempt(case):
+        return case.last.backup
+    return ""

@@ -73,6 +73,7 @@ class Observed:
     def find_block_volume(self, name: str) -> str:
         """Return the CSI ID of the block volume of this cluster to which a PVC is bound, or else ""."""
         handle = self.csi_volumes.get(name, CsiSource()).volume_handle
+        # Only the handles of block volumes have a dot after `1.<cluster>`.
         return handle if handle.startswith(f"1.{self.cluster}.") else ""
 
 
@@ -145,11 +146,15 @@ def check_volume_mode(claim: PersistentVolumeClaim, manifest: str) -> str:
 
 
 def check_pending(claim: PersistentVolumeClaim, entry: ClaimStatus, copy: VolumeCopy | None, observed: Observed) -> str:
-    """Return why an unbound PVC, as it is specified, could not receive its replicated data, or ""."""
+    """Return why an unbound PVC, as it is specified, could not receive its replicated data, or "".
+
+    `entry` is the PVC's entry in the status of the replication. `copy` is None for a shared PVC, which has no copy.
+    """
     name = claim.spec.storage_class_name or ""
     # A former primary may keep a local volume that it already has.
     is_local = copy is not None and is_local_pool(copy.pool)
-    if problem := check_class(name, "block" if copy else "fs", observed, may_be_local=is_local):
+    kind = "block" if copy else "fs"
+    if problem := check_class(name, kind, observed, may_be_local=is_local):
         return problem
     if copy and not copy.encrypted and observed.classes[name].parameters.get("encrypted") == "true":
         return f"the StorageClass {name} requires encryption, but the primary's volume is not encrypted"

@@ -2,6 +2,14 @@
 
 `site` is the snapshotclone service's record of the replication, in which the *key* of a volume is the name of its PVC.
 `before` is the status that the previous round of the controller wrote.
+
+The primary site describes its PVCs in JSON, so that the other site can create them. The record carries that text:
+
+    site.volumes[].description   the *manifest* of one block PVC
+    site.description             the list of the *shared* PVCs, which are on a file system and have no volume
+
+If either is empty, as after a loss of the service's etcd, the value in `before` is used. `site.retained` lists the
+copies that this site has kept of volumes that have left the replication.
 """
 
 from __future__ import annotations
@@ -47,6 +55,7 @@ class Observer:
             is_relevant = name in copies or name in shared or claims.is_selected(spec, claim)
             if is_relevant and (bound := claims.bound_volume(claim)):
                 volume = await self._kube.get(PersistentVolume, bound)
+                # The entry also tells that the PVC is bound, so a missing or non-CSI volume gets an empty one.
                 csi_volumes[name] = (volume.spec.csi if volume else None) or CsiSource()
         classes = await self._list_by_name(StorageClass)
         pools = (await self._backend.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)).pools
@@ -68,7 +77,10 @@ class Observer:
         """Return this site's volume for each replicated block PVC, by the name of the PVC."""
         copies = {}
         known_manifests = {each.name: each.manifest for each in before.claims}
-        for each in (each for each in site.volumes if claims.is_claim_name(each.key)):
+        for each in site.volumes:
+            # The service accepts any printable key, including those that no PVC can have as its name.
+            if not claims.is_claim_name(each.key):
+                continue
             copy = VolumeCopy(
                 csi_id=str(volume_id.VolumeId(cluster, each.pool or DEFAULT_POOL, each.volume_id)),
                 manifest=each.description or known_manifests.get(each.key, ""),

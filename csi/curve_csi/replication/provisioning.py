@@ -17,7 +17,7 @@ backup `entry.backup`. The PVC is in one of these states:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from curve_csi.block import volume_id
 from curve_csi.replication.claims import (
@@ -54,26 +54,19 @@ def choose_source(
     Raises:
         FailedPrecondition: The PVC must wait.
     """
-    namespace = claim.namespace
-    name = claim.name
     for resource in resources:
-        spec = resource.settings
-        status = status_of(resource)
-        drill = next((each for each in status.drills if each.namespace == namespace), None)
-        if drill is None and spec.claims.namespace != namespace:
+        drill = next((each for each in status_of(resource).drills if each.namespace == claim.namespace), None)
+        if drill is not None:
+            entry = _entry_in_drill(drill.claims, claim)
+        elif resource.settings.claims.namespace == claim.namespace:
+            entry = _entry_at_site(resource, claim)
+        else:
             continue
-        entry = next((each for each in (drill.claims if drill else status.claims) if each.name == name), None)
-        # An exemption counts unless it would discard the data of a site that is not serving, because Git or Velero may
-        # have copied the annotation from the primary.
-        has_data = entry is not None and bool(entry.volume or entry.shared)
-        if is_exempt(claim) and (drill or status.is_serving or not has_data):
+        if entry is None:
             continue
-        if not drill and not status.is_serving and (entry or is_selected(spec, claim)):
-            raise _not_serving_error(resource)
-        if entry and entry.state == "Reserved" and (entry.volume or entry.backup):
+        if entry.state == "Reserved" and (entry.volume or entry.backup):
             return entry, drill is not None
-        if entry:
-            _check_may_be_ordinary(claim, entry, resource.name)
+        _check_may_be_ordinary(claim, entry, resource.name)
     # No replication has claimed the PVC, but it was marked while it waited at a standby. The mark outlives the
     # CurveReplication, so deleting that or changing its selector does not give the PVC an empty volume.
     if has_waited(claim):
@@ -81,6 +74,31 @@ def choose_source(
             "the PVC has waited for replicated data, but no CurveReplication has any for it",
             todo=f"Restore it from a backup. For an empty volume, {OPT_OUT}",
         )
+    return None
+
+
+def _entry_in_drill(entries: Iterable[ClaimStatus], claim: PersistentVolumeClaim) -> ClaimStatus | None:
+    """Return the entry of a PVC in a drill's namespace, or None if it has none or is exempt."""
+    if is_exempt(claim):
+        return None
+    return next((each for each in entries if each.name == claim.name), None)
+
+
+def _entry_at_site(resource: CurveReplication, claim: PersistentVolumeClaim) -> ClaimStatus | None:
+    """Return the entry of a PVC in the replicated namespace, or None if it has none or is exempt.
+
+    Raises FailedPrecondition if the PVC must wait until this site is serving.
+    """
+    status = status_of(resource)
+    entry = next((each for each in status.claims if each.name == claim.name), None)
+    if status.is_serving:
+        return None if is_exempt(claim) else entry
+    # Git or Velero may have copied the exemption from the primary, so here it counts only if it discards no data.
+    has_data = entry is not None and bool(entry.volume or entry.shared)
+    if is_exempt(claim) and not has_data:
+        return None
+    if entry is not None or is_selected(resource.settings, claim):
+        raise _not_serving_error(resource)
     return None
 
 

@@ -186,7 +186,7 @@ class Reconciler:
         self, spec: ReplicationSpec, site: pb.Replication, entries: Sequence[ClaimStatus], observed: Observed
     ) -> None:
         """Pass the settings and the PVCs to the service. This never changes the role."""
-        change = description.describe_group(site, entries, {}, observed.cluster)
+        change = description.describe_group(site, entries, final_backups={}, cluster=observed.cluster)
         change.interval_seconds = spec.interval_seconds
         try:
             change.standby.CopyFrom(self._standby_spec(spec, observed))

@@ -141,10 +141,11 @@ class Backups(ABC):
 
     async def _find_by_name(self, name: str, csi_id: str) -> pb.Backup | None:
         """Return the backup that a driver has created under this name, or None if it certainly does not exist."""
+        # The name is empty in a malformed CSI ID. It must match no backup, but `find` would return all of them.
         if name and (backup := _newest_from_csi(await self.find(name))):
             return backup
         # List again, now with all unreadable backups that could be meant. `find` recognizes those only if the name has
-        # a tag, so any other name needs the whole list.
+        # a tag (a hash that is also part of the backup's ID), so any other name needs the whole list.
         candidates = await self.find(name if name_tag(name) else "")
         # The backup may have been unreadable a moment ago, and be readable now.
         if name and (backup := _newest_from_csi([each for each in candidates if each.name == name])):

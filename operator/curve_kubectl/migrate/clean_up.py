@@ -1,15 +1,27 @@
 """Remove the temporary pods and PVCs that a migration no longer needs. This performs no I/O.
 
-A migration has a temporary PVC for its *source*, the PersistentVolume that it copies and that holds its record, and one
-for the new volume. Its `destination` is empty until the copy is verified, and names the source after a cancellation.
+A migration copies a PVC's PersistentVolume, the *source*, to a new one. Its *record* is an annotation on the source,
+and is removed at the end. The temporary objects are kept as follows:
+
+    Object                                                    Copying   Switching   Cancelled   No record
+    source_claim   The PVC for reading the source             kept      kept        kept        removed
+    target_claim   The PVC of the new volume                  kept      removed     kept        removed
+    pod            The pod that copies                        kept      removed     kept        removed
+    binding_pod    An idle pod that triggers provisioning     kept      removed     kept        removed
+
+The source stays bound so that deleting it cannot remove the record. The other three must be gone before the user's PVC
+switches to the copy, which the pod could otherwise overwrite. A cancelled migration returns to the source, which the
+pod only reads, so it gives the user's PVC its volume back first.
 """
 
 from __future__ import annotations
 
+from enum import Enum, auto
+
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl.migrate.state import (
-    Migration,
     Observed,
+    RecordedMigration,
     has_existed_before_claim,
     is_being_reclaimed,
     is_provisioned,
@@ -23,32 +35,60 @@ from curve_kubectl.migrate.steps import (
 from curve_operator.names import MIGRATION_SOURCE_KEY
 
 
-def plan_clean_up(observed: Observed, migration: Migration | None, source_name: str = "") -> Step | None:
+class _Stage(Enum):
+    COPYING = auto()
+    SWITCHING = auto()
+    CANCELLED = auto()
+
+
+def plan_clean_up(observed: Observed, recorded: RecordedMigration | None) -> Step | None:
     """Return a step that removes a temporary object which no migration needs any more, if there is any."""
-    needed: set[str] = set()
-    if migration:
-        # Keep the source bound, so that deleting it cannot remove the record.
-        needed = {migration.source_claim}
-        # The objects of the copy are needed until it is verified. After a cancellation, they are removed only when the
-        # record is gone.
-        if migration.destination in ("", source_name):
-            needed |= {migration.target_claim, migration.pod, migration.binding_pod}
+    needed = _list_needed(recorded) if recorded else set()
     leftovers = [item for name, item in sorted(observed.temporary.items()) if name not in needed]
-    # Deleting a PVC applies the reclaim policy of its volume, so that must be Retain unless the volume is an unused
-    # copy. All policies are set before anything is deleted, because the deletion of a pod can complete that of a PVC.
+    # All reclaim policies are set before anything is deleted, because the deletion of a pod can complete that of a PVC.
     for item in leftovers:
-        if isinstance(item, PersistentVolumeClaim) and (volume := observed.volume_of(item)):
-            is_destination = migration and volume.name == migration.destination
-            is_unused = not is_destination and _is_redundant_copy(observed, item, volume)
-            policy, action = ("Delete", "discarding the unused copy") if is_unused else ("Retain", "retaining")
-            if policy_of(volume) != policy:
-                return patch_volume(volume, f"{action} pv/{volume.name}", persistentVolumeReclaimPolicy=policy)
+        if isinstance(item, PersistentVolumeClaim) and (step := _set_reclaim_policy(observed, recorded, item)):
+            return step
     remaining = [each for each in leftovers if not each.is_deleting]
     return delete_object(remaining[0], "deleting the temporary pod and PVCs") if remaining else None
 
 
+def _list_needed(recorded: RecordedMigration) -> set[str]:
+    migration = recorded.migration
+    if _find_stage(recorded) is _Stage.SWITCHING:
+        return {migration.source_claim}
+    return {migration.source_claim, migration.target_claim, migration.pod, migration.binding_pod}
+
+
+def _find_stage(recorded: RecordedMigration) -> _Stage:
+    """Derive the stage from the record's `destination`, the volume that the user's PVC will have, once it is known."""
+    destination = recorded.migration.destination
+    if not destination:
+        return _Stage.COPYING
+    return _Stage.CANCELLED if destination == recorded.source.name else _Stage.SWITCHING
+
+
+def _set_reclaim_policy(
+    observed: Observed, recorded: RecordedMigration | None, claim: PersistentVolumeClaim
+) -> Step | None:
+    """Return the step after which deleting a temporary PVC deletes its volume if, and only if, it is an unused copy."""
+    if (volume := observed.volume_of(claim)) is None:
+        return None
+    is_destination = recorded is not None and volume.name == recorded.migration.destination
+    is_unused = not is_destination and _is_redundant_copy(observed, claim, volume)
+    policy, action = ("Delete", "discarding the unused copy") if is_unused else ("Retain", "retaining")
+    if policy_of(volume) == policy:
+        return None
+    return patch_volume(volume, f"{action} pv/{volume.name}", persistentVolumeReclaimPolicy=policy)
+
+
 def _is_redundant_copy(observed: Observed, claim: PersistentVolumeClaim, volume: PersistentVolume) -> bool:
     """Return whether the volume of a temporary PVC was provisioned for a copy whose source still exists."""
+    # The PVC of a copy names its source in this annotation. Without the source, the copy may be all that is left.
     source = observed.volumes.get(claim.metadata.annotations.get(MIGRATION_SOURCE_KEY, ""))
-    has_source = source is not None and not is_being_reclaimed(source)
-    return has_source and is_provisioned(volume) and not has_existed_before_claim(volume)
+    if source is None or is_being_reclaimed(source):
+        return False
+    # Kubernetes may have bound the PVC to an available volume instead of provisioning one. That is not ours to delete.
+    if has_existed_before_claim(volume):
+        return False
+    return is_provisioned(volume)

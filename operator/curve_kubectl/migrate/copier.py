@@ -98,8 +98,9 @@ def _run_rsync(source: Path, target: Path, *options: str) -> Iterator[str]:
         for line in process.stdout or ():
             if line.startswith(("rsync", "file has vanished")):
                 print(line, end="", flush=True)
-                # The other processes of rsync report a broken pipe when one has failed.
-                cause = cause if cause and "Broken pipe" not in cause else line.strip()
+                # Keep the first error, unless it is a broken pipe, which only shows that another rsync process failed.
+                if not cause or "Broken pipe" in cause:
+                    cause = line.strip()
             else:
                 yield line.rstrip("\n")
     if any(os.strerror(number) in cause for number in (errno.ENOSPC, errno.EDQUOT)):

@@ -68,7 +68,7 @@ def choose_step(request: Request, observed: Observed, *, is_new_command: bool) -
     if found is None:
         return plan_clean_up(observed, None) or plan_start(request, observed, is_new_command=is_new_command)
     source, migration = found
-    if step := plan_clean_up(observed, migration, source.name):
+    if step := plan_clean_up(observed, found):
         return step
     state = _assess_destination(request, observed, source, migration)
     destination = observed.volumes[migration.destination] if state is _Destination.USABLE else None
@@ -135,7 +135,8 @@ def _cancel(
     """Return the next step in cancelling a migration, which retains both volumes and gives the PVC its old one."""
     if policy_of(source) != "Retain":
         return patch_volume(source, f"retaining pv/{source.name}", persistentVolumeReclaimPolicy="Retain")
-    # Withdraw the destination's reservation, or the PVC could bind to it. A released volume refers to its own UID.
+    # Withdraw the destination's reservation, or the PVC could bind to it. `release_volume` does that by putting the
+    # volume's own UID, which no PVC has, into its `claimRef`. That UID thus shows that this step is done.
     if destination and claim_ref_of(destination).uid != destination.uid:
         return release_volume(request, destination)
     # The source gets its former policy back only if the original PVC is intact. Whatever has deleted that PVC may

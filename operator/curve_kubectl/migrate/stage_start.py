@@ -40,7 +40,11 @@ from curve_storage.untrusted import shell_word
 
 
 def plan_start(request: Request, observed: Observed, *, is_new_command: bool) -> Step:
-    """Return the step that records a new migration, or the result if the PVC already has the requested volume."""
+    """Return the step that records a new migration, or the result if the PVC already has the requested volume.
+
+    This is called whenever there is no record: before a migration, and again after it has ended. `is_new_command` tells
+    the two apart. It is true until the running `kubectl curve migrate` has seen a record.
+    """
     claim, source = checks.find_source(request, observed)
     # If a record was lost, its new volume is still reserved, and a new PVC of this name would bind to that stale copy.
     for old in observed.labelled:
@@ -49,14 +53,15 @@ def plan_start(request: Request, observed: Observed, *, is_new_command: bool) ->
     # Going back to another volume is one of the remedies for a diverged volume, so that is not refused.
     if request.back_to in ("", source.name):
         _check_old_volumes(request, observed)
-    # Every migration ends here.
     if _is_fulfilled(request, claim, source, is_new_command=is_new_command):
         return Step("done", _summarize(request, observed, claim, source))
     if not is_new_command:
         raise FailedPrecondition("another command has cancelled the migration", todo="Repeat it if it is still wanted")
     checks.check_start(request, observed, claim, source)
+    # Concurrent commands that observe the same version of the source derive the same names for the temporary objects.
     attempt = f"{source.uid}/{source.metadata.resource_version}"
     provisioner = observed.classes[request.to_class].provisioner if request.to_class else ""
+    # A VolumeAttributesClass belongs to one CSI driver, so the PVC keeps its own only if the driver stays the same.
     is_same_driver = bool(provisioner) and source.driver == provisioner
     migration = Migration(
         prefix=f"migrate-{hashlib.sha256(attempt.encode()).hexdigest()[:12]}",

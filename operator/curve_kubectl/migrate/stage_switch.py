@@ -12,7 +12,7 @@ a pod may have written to it after the copy. It is then marked as *diverged*, an
 
 from __future__ import annotations
 
-from curve_kube.objects.storage import PersistentVolume
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl.migrate import checks, manifests
 from curve_kubectl.migrate.state import (
     Migration,
@@ -41,12 +41,13 @@ def plan_switch(
     """Return the next step towards a PVC that is bound to the destination, and finally the one that ends the record."""
     claim = observed.claim
     is_cancelled = destination.name == source.name
-    # A concurrent command may have started the copy again, which would undo the application's writes. Kubernetes keeps
-    # the temporary PVC of the copy until no pod uses it, and no pod can start without that PVC.
+    # The copy pod writes to the destination through the temporary PVC `target_claim`. A concurrent command may have
+    # started that pod again, and it would overwrite what the application writes. `plan_clean_up` has deleted that PVC,
+    # and once it is gone, no such pod runs or can start.
     if not is_cancelled and migration.target_claim in observed.temporary:
         name = f"{request.curve_namespace}/{migration.target_claim}"
         return Step("wait", f"waiting until no pod or finalizer holds the temporary PVC {name}")
-    # The volume for a read-only PVC was provisioned as a writable one.
+    # The destination was provisioned as writable for the copy, so it gets the PVC's own access modes now.
     modes = {} if is_cancelled else {"accessModes": migration.claim["spec"]["accessModes"]}
     if step := reserve_volume(request, destination, request.namespace, request.name, claim, **modes):
         return step
@@ -58,26 +59,31 @@ def plan_switch(
             return wait_for_deletion(users)
         finalizers = ", ".join(claim.metadata.finalizers)
         return Step("wait", f"waiting for the finalizers of the PVC: {finalizers}")
-    # The PVC names another volume. It must be deleted, which is done only if it is the original one.
-    if (bound := claim.spec.volume_name or destination.name) != destination.name:
-        if claim.uid != migration.claim["uid"]:
-            raise AlreadyExists(
-                f"cannot give the PVC its data: it was created again by someone else, for pv/{bound}",
-                todo="Suspend the tool that has created it, save anything that was written to it, delete it, and "
-                f"repeat the command. The data is retained in pv/{destination.name}",
-            )
-        # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
-        if phase_of(destination) != "Available":
-            return Step("wait", f"waiting for pv/{destination.name} to become available")
-        # The deletion below applies only to the observed version of the PVC. A PVC that is still Bound would keep its
-        # version through a concurrent cancellation, and a late deletion would then succeed. An unbound one gets a new
-        # version when it is bound again.
-        if phase_of(claim) == "Bound":
-            return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{source.name}")
-        return delete_object(claim, "deleting the PVC, whose volume is retained")
+    if claim.spec.volume_name not in ("", destination.name):
+        return _delete_original(claim, source, migration, destination)
     if observed.volume_of(claim) is None:
         return Step("wait", "waiting for Kubernetes to bind the PVC")
     return _finish(request, source, migration, destination)
+
+
+def _delete_original(
+    claim: PersistentVolumeClaim, source: PersistentVolume, migration: Migration, destination: PersistentVolume
+) -> Step:
+    """Return the next step towards deleting a PVC that names another volume. Only the original PVC is ever deleted."""
+    if claim.uid != migration.claim["uid"]:
+        raise AlreadyExists(
+            f"cannot give the PVC its data: it was created again by someone else, for pv/{claim.spec.volume_name}",
+            todo="Suspend the tool that has created it, save anything that was written to it, delete it, and "
+            f"repeat the command. The data is retained in pv/{destination.name}",
+        )
+    # The phase shows that Kubernetes knows of the reservation, and would not provision an empty volume instead.
+    if phase_of(destination) != "Available":
+        return Step("wait", f"waiting for pv/{destination.name} to become available")
+    # A concurrent cancellation must make the deletion fail, which it does by changing the PVC's version. It changes
+    # that of an unbound PVC, by binding it again, but would leave a PVC that is still Bound untouched.
+    if phase_of(claim) == "Bound":
+        return Step("wait", f"waiting for Kubernetes to unbind the PVC from pv/{source.name}")
+    return delete_object(claim, "deleting the PVC, whose volume is retained")
 
 
 def _finish(request: Request, source: PersistentVolume, migration: Migration, destination: PersistentVolume) -> Step:
@@ -92,7 +98,8 @@ def _finish(request: Request, source: PersistentVolume, migration: Migration, de
         return patch_volume(destination, message, unmarked, **policy)
     # With the UID of the deleted PVC, the source is Released. Nothing can bind to it, and it shows whose it was.
     reference = claim_ref_patch(request.namespace, request.name, migration.claim["uid"])
-    # It is too late to cancel if a controller has bound a new PVC to the copy after the source was given back.
+    # If the source has lost its reservation, a pod may have written to it. The PVC already uses the copy, so it is too
+    # late to stop the migration, and the source is marked as diverged instead.
     is_untouched = is_reserved_for(source, request.curve_namespace, migration.source_claim)
     metadata = {"annotations": {MIGRATION_KEY: None, MIGRATION_DIVERGED_KEY: None if is_untouched else "true"}}
     return patch_volume(source, message, metadata, claimRef=reference, persistentVolumeReclaimPolicy="Retain")

@@ -100,13 +100,9 @@ def reserve_volume(
     **spec: Any,
 ) -> Step | None:
     """Return the step that lets the PVC `name` bind to a volume, or None if it can. The PVC need not exist."""
-    # A PVC that names another volume has to be created again, so the reservation is for the next one of its name.
-    can_bind = claim is not None and claim.spec.volume_name in ("", volume.name)
-    claim_uid = claim.uid if claim and can_bind else None
-    # Kubernetes fills in the UID when it binds a Pending PVC, but not for one that is bound or has lost its volume.
-    uid_to_write = claim_uid if claim and phase_of(claim) != "Pending" else None
+    uid_to_write, *also_accepted = _list_suitable_uids(volume, claim)
     present_uid = claim_ref_of(volume).uid or None
-    if is_reserved_for(volume, namespace, name) and present_uid in (uid_to_write, claim_uid):
+    if is_reserved_for(volume, namespace, name) and present_uid in (uid_to_write, *also_accepted):
         return None
     return patch_volume(
         volume,
@@ -117,6 +113,18 @@ def reserve_volume(
         persistentVolumeReclaimPolicy="Retain",
         **spec,
     )
+
+
+def _list_suitable_uids(volume: PersistentVolume, claim: PersistentVolumeClaim | None) -> list[str | None]:
+    """Return the UIDs in a `claimRef` that let the PVC bind, the one to write first. None stands for no UID."""
+    # The PVC has yet to be created, or to be created again because it names another volume. Its UID is not known.
+    if claim is None or claim.spec.volume_name not in ("", volume.name):
+        return [None]
+    # Kubernetes fills in the UID when it binds a Pending PVC, and may have done so already.
+    if phase_of(claim) == "Pending":
+        return [None, claim.uid]
+    # It does not do that for a PVC that is bound or has lost its volume.
+    return [claim.uid]
 
 
 def wait_for_deletion(pods: Sequence[str]) -> Step:

@@ -42,6 +42,7 @@ ETCD_KEYS = (
 MDS_KEYS = "^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$"
 CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|pool)$"
 
+# The default pool exists, so the cluster may have data.
 POOL_CREATED = "has(self.status) && has(self.status.poolCreated) && self.status.poolCreated"
 ENDPOINTS = "spec.etcd.endpoints"
 # These two expressions are parts of POOL_RULES. There, `old` is a pool of the stored spec and `now` the pool of the
@@ -53,6 +54,8 @@ _IS_UNCHANGED = (
     f"(has(old.replicas) ? old.replicas : {DEFAULT_REPLICAS}) == (has(now.replicas) ? now.replicas : "
     f"{DEFAULT_REPLICAS}) && " + immutable("zones", "copysets").replace("oldSelf.", "old.").replace("self.", "now.")
 )
+# CEL has no "if A then B", so these rules write it as `!A || B`. This one reads: if the default pool exists and both
+# specs have storage, then each old pool is unchanged, absent from the new spec, or not created yet.
 POOL_RULES = [
     rule(
         f"!({POOL_CREATED}) || !has(self.spec.storage) || !has(oldSelf.spec.storage)"

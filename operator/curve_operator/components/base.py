@@ -15,10 +15,11 @@ from typing import NamedTuple, Protocol
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator.api.cluster_status import DaemonCount
+from curve_operator.etcd.changes import NextChange
 from curve_operator.etcd.context import EtcdContext
 from curve_operator.etcd.member_list import MemberList
 from curve_operator.etcd.member_sync import sync_members
-from curve_operator.etcd.next_change import NextChange, next_change
+from curve_operator.etcd.next_change import next_change
 from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.observed import (
     ObservedCluster,

@@ -21,7 +21,8 @@ from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.placement import ClusterLayout, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
-from curve_operator.planning.scale_in import DiskSet, plan_scale_in
+from curve_operator.planning.disk_set import DiskSet
+from curve_operator.planning.scale_in import plan_scale_in
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.units import MiB, parse_size
 

@@ -16,28 +16,22 @@ The budget is recomputed in every reconcile. For example, with one disk and one 
 2. A is cordoned and is the only node with unavailable replicas. Its daemons become *exempt*, which means that the
    budget no longer selects them, so the drain can finish. The budget allows no eviction of the others.
 3. A returns. The budget allows one eviction again when its replicas have caught up.
+
+A *group* is etcd or one pool. Each of its daemons is in a *domain*, which never holds two replicas of the same data. A
+domain is *degraded* if replicas in it are unavailable. A group is `otherwise_healthy` if it has no other problem.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from datetime import timedelta
 from typing import NamedTuple
 
-from curve_kube.objects.workloads import StatefulSet
+from curve_operator.components.availability import Group, assess_etcd, assess_pools
 from curve_operator.components.base import PlanContext
 from curve_operator.model.actions import Plan
-from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
-from curve_operator.model.observed import ChunkserverView, component_of, host_path, is_local, is_up, ready_since
-from curve_operator.model.placement import ExistingDaemon
+from curve_operator.model.daemon_ids import match_daemon_ids
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import plan_objects
-from curve_storage.model.pool_names import is_local_pool
-
-CATCH_UP_TIME = timedelta(minutes=10)
-"""While the MDS is unreachable, a daemon that has been ready for this long is assumed to be up to date."""
 
 
 class Budget(NamedTuple):
@@ -50,34 +44,6 @@ class Budget(NamedTuple):
 
     max_unavailable: int
     exempt: tuple[str, ...]
-
-
-class _Domain(NamedTuple):
-    """A failure domain: daemons of one pool, or of etcd, that never hold two replicas of the same data.
-
-    `node` is "" if unknown, and `part` is the zone or the etcd member's name.
-    """
-
-    node: str
-    part: str
-
-
-@dataclass(frozen=True)
-class _Availability:
-    """Records which daemons of one pool or of etcd are down, and the failure domain of each.
-
-    Attributes:
-        domains: The failure domain of each daemon.
-        down: The daemons without a ready pod.
-        degraded: The domains in which replicas are unavailable.
-        otherwise_healthy: Whether nothing but the `degraded` domains speaks against an eviction. For a pool, all other
-            replicas must be healthy. For etcd, it must not have two voters, because the quorum then needs both.
-    """
-
-    domains: Mapping[str, _Domain]
-    down: frozenset[str]
-    degraded: frozenset[_Domain]
-    otherwise_healthy: bool
 
 
 def pinned_components(settings: ClusterSettings) -> list[str]:
@@ -103,143 +69,42 @@ def plan_budget(context: PlanContext, plan: Plan) -> None:
 
 def compute_budget(context: PlanContext) -> Budget:
     """Return how many daemons may be evicted now, and which ones are exempt from the limit."""
-    known = match_daemon_ids(context.observed)
-    # A group is a set of daemons that replicate among themselves: etcd, or a single pool.
-    groups: list[_Availability] = []
+    ids = match_daemon_ids(context.observed)
+    groups: list[Group] = []
     for component in pinned_components(context.settings):
-        groups += [_etcd(context)] if component == "etcd" else _replicas(context, component, known)
-    # Daemons that are down and hold no replicas can always be evicted.
-    exempt = {name for group in groups for name in group.down if group.domains[name] not in group.degraded}
+        groups += [assess_etcd(context)] if component == "etcd" else assess_pools(context, component, ids)
     degraded_nodes = {domain.node for group in groups for domain in group.degraded}
-    usable = {node.name for node in context.observed.nodes if node.ready and not node.unschedulable}
-    # If all that is degraded is on one node, which is cordoned or down, the other daemons there may be evicted too.
-    if len(degraded_nodes) == 1 and not degraded_nodes & usable:
-        (leaving_node,) = degraded_nodes
-        for group in groups:
-            exempt |= _find_evictable(group, leaving_node)
+    leaving_node = _find_leaving_node(context, degraded_nodes)
+    exempt: set[str] = set()
+    for group in groups:
+        exempt |= _find_down_without_replicas(group)
+        if leaving_node is not None:
+            exempt |= _find_dispensable(group, leaving_node)
     is_healthy = not degraded_nodes and all(group.otherwise_healthy for group in groups)
     return Budget(max_unavailable=1 if is_healthy else 0, exempt=tuple(sorted(exempt)))
 
 
-def _find_evictable(group: _Availability, node: str) -> set[str]:
-    """Return the daemons that a group can spare on the node that is being drained."""
-    # A group that has lost nothing yet gives up its domain on that node.
-    leaving = group.degraded or {domain for domain in group.domains.values() if domain.node == node}
-    # Only one failure domain may go. Two of them could hold two replicas of the same data.
-    if len(leaving) != 1:
+def _find_leaving_node(context: PlanContext, degraded_nodes: set[str]) -> str | None:
+    """Return the node whose drain may finish: the only one with degraded domains, if it is cordoned or not ready."""
+    if len(degraded_nodes) != 1:
+        return None
+    (name,) = degraded_nodes
+    is_in_service = any(node.name == name and node.ready and not node.unschedulable for node in context.observed.nodes)
+    return None if is_in_service else name
+
+
+def _find_down_without_replicas(group: Group) -> set[str]:
+    """Return the daemons that are down without degrading their domain. Evicting them does no harm."""
+    return {name for name in group.down if group.domains[name] not in group.degraded}
+
+
+def _find_dispensable(group: Group, leaving_node: str) -> set[str]:
+    """Return the daemons on the leaving node that a group can do without."""
+    # A group gives up the domain that is degraded already or, if it has lost nothing yet, its domain on that node.
+    given_up = group.degraded or {domain for domain in group.domains.values() if domain.node == leaving_node}
+    # Two domains could hold two replicas of the same data.
+    if len(given_up) != 1:
         return set()
-    # While replicas elsewhere are unhealthy too, the running daemons of the domain are still needed.
-    candidates = group.domains if group.otherwise_healthy else group.down
-    return {name for name in candidates if group.domains[name] in leaving}
-
-
-def _down(context: PlanContext, daemons: Mapping[str, _Domain]) -> frozenset[str]:
-    return frozenset(name for name in daemons if not any(map(is_up, context.observed.pods_of(name))))
-
-
-def _etcd(context: PlanContext) -> _Availability:
-    domains = {each.name: _Domain(each.node, each.name) for each in context.membership.members}
-    down = _down(context, domains)
-    can_spare_a_member = not context.etcd_has_two_voters
-    return _Availability(domains, down, frozenset(domains[name] for name in down), can_spare_a_member)
-
-
-def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonIds]) -> list[_Availability]:
-    """Return the availability of each pool of chunkservers or metaservers. Pools choose their zones separately."""
-    daemons = context.observed.existing(component)
-    views = [view for view in context.observed.mds.chunkservers if view.meta == (component == "metaserver")]
-    return [
-        _pool(
-            context,
-            [each for each in daemons if each.pool == pool],
-            [view for view in views if view.pool == pool],
-            known,
-            _is_otherwise_healthy(context, component, pool),
-        )
-        for pool in {each.pool for each in daemons} | {view.pool for view in views}
-        if not is_local_pool(pool)
-    ]
-
-
-def _pool(
-    context: PlanContext,
-    daemons: Sequence[ExistingDaemon],
-    views: Sequence[ChunkserverView],
-    known: Mapping[str, DaemonIds],
-    otherwise_healthy: bool,
-) -> _Availability:
-    """Return the availability of the daemons of one pool.
-
-    Pods are checked too, because the MDS considers a daemon online for some seconds after its pod has gone.
-    """
-    mds = context.observed.mds
-    domains = {each.name: _Domain(each.node or _current_node(context, each.name), each.zone) for each in daemons}
-    down = _down(context, domains)
-    # Without the MDS, every daemon that is down must be assumed to hold replicas.
-    degraded = set() if mds.known else {domains[name] for name in down}
-    # The MDS knows daemons by ID. This maps each ID to its StatefulSet, including the IDs of replaced disks.
-    owners = {
-        daemon_id: each.name
-        for each in daemons
-        if (ids := known.get(each.name))
-        for daemon_id in (ids.id, *ids.replaces)
-    }
-    # A view is what the MDS reports about one daemon ID.
-    for view in views:
-        # A daemon without copysets (Raft groups) holds no replicas, so its loss degrades nothing.
-        if view.copysets:
-            # These are the daemons that may have this ID. If its owner is unknown, all in its zone and server count.
-            candidates = (
-                [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_match(each, view)]
-            )
-            if view.is_unavailable:
-                # An ID that matches no daemon is degraded on an unknown node.
-                degraded |= {domains[name] for name in candidates} or {_Domain("", view.server)}
-            else:
-                degraded |= {domains[name] for name in candidates if name in down}
-    return _Availability(domains, down, frozenset(degraded), otherwise_healthy)
-
-
-def _current_node(context: PlanContext, daemon: str) -> str:
-    """Return the node of a daemon that uses a PVC, or "" if it is unknown.
-
-    A pod without a node is attributed to the node that is being drained. Otherwise it would block the eviction of the
-    other daemons there until the drain is given up.
-    """
-    observed = context.observed
-    for pod in observed.pods_of(daemon):
-        if node := pod.spec.node_name:
-            return node
-    # Guess the node that is being drained: a cordoned one that runs daemons of the cluster, and preferably one whose
-    # pinned daemon is already down.
-    pinned = {
-        item.name: place[0]
-        for item in observed.objects.of_kind(StatefulSet)
-        if not is_local(item) and (place := host_path(item))
-    }
-    in_use = {*pinned.values(), *(pod.spec.node_name for pod in observed.pods)}
-    drain_begun = {node for name, node in pinned.items() if not any(map(is_up, observed.pods_of(name)))}
-    cordoned = [node.name for node in observed.nodes if node.unschedulable and node.name in in_use]
-    return min(cordoned, key=lambda node: (node not in drain_begun, node), default="")
-
-
-def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
-    """Return whether a chunkserver or metaserver that the MDS lists has this daemon's zone and server.
-
-    The *server* is the machine name that a daemon reports, which is by default that of its node. A daemon that is
-    moving from a simulated zone to a real one (see `planning.zone_spread`) may already report its `target_zone`.
-    """
-    return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.target_zone, daemon.node))
-
-
-def _is_otherwise_healthy(context: PlanContext, component: str, pool: str) -> bool:
-    """Return whether every unhealthy copyset of a pool can be explained by the daemons that are unavailable."""
-    observed = context.observed
-    meta = component == "metaserver"
-    if observed.mds.known:
-        return observed.mds.is_otherwise_healthy(pool)
-    # Without the MDS, a pool counts as healthy if it was never created, or if its pods have had time to catch up.
-    if not (observed.status.meta_pool_created if meta else observed.status.pool_created):
-        return True
-    up = (pod for pod in observed.pods if component_of(pod) == component and is_up(pod) and not is_local(pod))
-    return all(context.now - (ready_since(pod) or context.now) >= CATCH_UP_TIME for pod in up)
+    daemons = {name for name, domain in group.domains.items() if domain in given_up}
+    # While the group has other problems too, it still needs those that are running.
+    return daemons if group.otherwise_healthy else daemons & group.down

@@ -19,7 +19,7 @@ from curve_operator.components import chunkserver, snapshotclone
 from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progress
 from curve_operator.components.local_rollout import START_TIMEOUT, is_running, plan_local_rollout
 from curve_operator.components.pool_creation import first_started
-from curve_operator.model.actions import ConditionUpdate, Delete, Plan
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
 from curve_operator.model.observed import pod_failure
 from curve_operator.model.placement import Slot
@@ -109,7 +109,8 @@ def _plan_creation(context: PlanContext, plan: Plan, slots: Sequence[Slot]) -> N
     if mds.pool(DEFAULT_POOL) is None:
         return
     working = {view.pool for view in mds.chunkservers if not view.is_unavailable and not view.draining}
-    missing = [pool for pool in chunkserver.local_pools_of(slots) if pool.name in working and not mds.pool(pool.name)]
+    creations: list[CreatePool] = chunkserver.local_pools_of(slots)
+    missing = [action for action in creations if action.name in working and not mds.pool(action.name)]
     plan.actions += missing[:MAX_CREATIONS]
 
 

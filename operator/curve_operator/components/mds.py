@@ -73,9 +73,6 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     observed = context.observed
     known = {node.name for node in observed.nodes}
     ready = count(context).ready
-    # Two tokens of the etcd member list go into the pod template. `origin` changes when etcd is recreated empty, and
-    # `told` when it is started on the data of an earlier cluster. The MDS must restart after either, because it has
-    # loaded the previous contents.
     done = plan_rollout(
         plan,
         "MDS",
@@ -83,7 +80,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
             workload(
                 settings,
                 tuple(name for name in settings.nodes if name in known),
-                context.membership.origin + context.membership.told,
+                _etcd_contents_token(context),
             )
         ],
         observed.objects,
@@ -104,6 +101,15 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     if observed.cluster_id_mismatch:
         plan.conditions.append(ConditionUpdate("MdsReady", False, "AnotherCluster", observed.cluster_id_mismatch))
     return Progress(ready > 0, done)
+
+
+def _etcd_contents_token(context: PlanContext) -> str:
+    """Return a text that changes when the contents of etcd are replaced. The MDS must then restart to load them."""
+    # The token with which the user last confirmed that etcd is recreated empty.
+    recreation = context.membership.origin
+    # The hash of the annotation with which the user has told the operator to start etcd on an earlier cluster's data.
+    adoption = context.membership.told
+    return recreation + adoption
 
 
 def count(context: PlanContext) -> DaemonCount:

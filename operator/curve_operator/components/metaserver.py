@@ -22,7 +22,8 @@ from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings, StorageSettings, options_of
 from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.names import META_POOL, OBJECT_SERVER
-from curve_operator.planning.scale_in import DiskSet, plan_scale_in
+from curve_operator.planning.disk_set import DiskSet
+from curve_operator.planning.scale_in import plan_scale_in
 from curve_storage.model.pool_names import DEFAULT_POOL
 
 NAME = "metaserver"

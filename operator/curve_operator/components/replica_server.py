@@ -270,8 +270,12 @@ class ReplicaServers:
         return ""
 
     def _is_leaving_compromised_node(self, observed: ObservedCluster) -> bool:
-        """Return whether the daemons must restart to mount renamed Secrets, while a compromised node has replicas."""
-        if not self.settings.superseded_secrets(observed.objects.of_kind(Secret)):
+        """Return whether the daemons must restart to lock out an intruder, whose node still has replicas.
+
+        The intruder may be watching the Secrets, so they get new names, and each daemon restarts to mount those.
+        """
+        secrets_with_old_names = self.settings.superseded_secrets(observed.objects.of_kind(Secret))
+        if not secrets_with_old_names:
             return False
         compromised = observed.compromised_nodes(self.settings.credentials)
         daemons = (*observed.existing("chunkserver"), *observed.existing("metaserver"))

@@ -94,6 +94,10 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
 
     `earlier` has the progress of the components that come before this one. The result says whether a pod is ready
     (`serves`), and whether all are ready with the desired settings (`done`).
+
+    Users wait for the condition after adding a bucket, so pods with the previous settings must not make it True. During
+    a rollout it is therefore Unknown while any pod is ready: with the reason Updating if all are, and otherwise with
+    the reason why the others are not.
     """
     observed = context.observed
     desired = context.settings.snapshotclone
@@ -113,9 +117,10 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     )
     _plan_replacement(context, plan)
     ready = count(context).ready
-    # Users wait for this condition after adding a bucket, so pods without that bucket must not make it true.
+    # All pods are ready, but the rollout is unfinished.
     if ready >= desired.count and not done:
-        plan.conditions.append(ConditionUpdate(CONDITION, None, "Updating", "the pods have the previous settings"))
+        message = "the pods have the previous settings"
+        plan.conditions.append(ConditionUpdate(CONDITION, ok=None, reason="Updating", message=message))
         return Progress(serves=True, done=False)
     secrets = " and ".join(filter(None, (desired.credentials_secret, desired.keys_secret, desired.users_secret)))
     hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
@@ -123,7 +128,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     live = context.workload(_name(context.settings))
     # Some pods are ready, but they may be those with the previous settings, so the condition becomes Unknown.
     if ready and live and (not has_same_template(live, workload) or is_restarting(live)):
-        # The reason and the message remain, because they tell why a pod with the new settings is not ready.
+        # The last condition is the one that `report_readiness` has just added.
         plan.conditions[-1] = replace(plan.conditions[-1], ok=None)
     return Progress(ready > 0, done)
 

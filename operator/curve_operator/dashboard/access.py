@@ -75,7 +75,8 @@ class KubernetesAccess:
         """
         ordered = list(namespaces)
         if await self._is_allowed(user, LIST_CLAIMS):
-            return Scope(await self._is_allowed(user, self._cluster.permission("get")), frozenset(ordered))
+            may_read_cluster = await self._is_allowed(user, self._cluster.permission("get"))
+            return Scope(cluster=may_read_cluster, namespaces=frozenset(ordered))
         # The concurrent checks share one iterator, so each namespace is reviewed once.
         remaining = iter(ordered)
 

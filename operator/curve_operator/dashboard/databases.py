@@ -25,6 +25,8 @@ TIMEOUT_SECONDS = 3.0
 MAX_REPLY_BYTES = 1 << 20
 MAX_STATEMENTS = 10
 MAX_STATEMENT_LENGTH = 1000
+_MAX_NUMBER = 2**63
+"""Numbers in replies must be below this. The comparison also rejects infinity and NaN."""
 _SAMPLE = re.compile(
     r"^(patroni_(?:primary|replica|xlog_location|xlog_replayed_location)"
     r"|mysql_(?:global_variables_read_only|heartbeat_(?:now|stored)_timestamp_seconds))(?:\{.*\})? (\S+)$",
@@ -114,7 +116,8 @@ async def _fetch_metrics(http: aiohttp.ClientSession, pod: Pod, engine: _Engine)
         samples = [(name, float(value)) for name, value in _SAMPLE.findall(body.decode())]
     except ValueError:
         return {}
-    return dict(sorted((name, value) for name, value in samples if 0 <= value < 2**63))
+    # A metric has one sample for each set of labels. The largest is sorted last, and so replaces the others.
+    return dict(sorted((name, value) for name, value in samples if 0 <= value < _MAX_NUMBER))
 
 
 async def _fetch_statements(http: aiohttp.ClientSession, pod: Pod) -> list[Statement]:
@@ -126,7 +129,7 @@ async def _fetch_statements(http: aiohttp.ClientSession, pod: Pod) -> list[State
     return [
         msgspec.structs.replace(each, text=each.text[:MAX_STATEMENT_LENGTH], pod=pod.name)
         for each in found[:MAX_STATEMENTS]
-        if 0 < each.calls < 2**63 and 0 <= each.seconds < 2**63
+        if 0 < each.calls < _MAX_NUMBER and 0 <= each.seconds < _MAX_NUMBER
     ]
 
 

@@ -309,6 +309,7 @@ def _wipe_directory(directory: Path, owner: Owner, skipped: list[str]) -> None:
                 return
             # Remove the lock file last, so that no chunkserver can start on a partially removed store.
             _remove(sorted(store.glob("*"), key=lambda entry: entry.name == store_owner.LOCK))
+            # A chunkserver creates no subdirectory but the store, so any other is kept. Files and symlinks are removed.
             ours = []
             for entry in directory.iterdir():
                 if entry.is_dir() and not entry.is_symlink() and entry.name not in (store_owner.STORE, "lost+found"):
@@ -339,7 +340,7 @@ def _wipe_etcd(directory: Path, skipped: list[str]) -> None:
             ours = os.environ.get(ETCD_SERVICE, "")
             peers = _peers(directory / ETCD_DATABASE)
             # One matching member suffices, because someone may have added another by IP address or by its full name.
-            if peers and not any(f".{ours}." in f"{host}." for host in peers):
+            if peers and not any(_is_in_domain(host, ours) for host in peers):
                 skipped.append(
                     f"{directory} on {node_name()} has metadata of another cluster (member {peers[0]}) "
                     "and was not modified"
@@ -350,6 +351,11 @@ def _wipe_etcd(directory: Path, skipped: list[str]) -> None:
         raise DiskSetupError(
             f"wipe refused: etcd is running on {directory} on {node_name()}; its data was kept"
         ) from None
+
+
+def _is_in_domain(host: str, domain: str) -> bool:
+    """Return whether a host is below a domain such as `etcd.team.svc`, even with a suffix like `.cluster.local`."""
+    return f".{domain}." in f"{host}."
 
 
 def _peers(database: Path) -> list[str]:

@@ -6,7 +6,8 @@ member's data, and how the member may start) in a ConfigMap.
 - `member_list` defines that stored list.
 - `member_sync` updates it from etcd's replies and the state of the pods, which `context` evaluates. `bootstrap`
   chooses the first members, and `downtime` tracks for how long each has been down.
-- `next_change` chooses at most one change for each reconcile.
+- `next_change` chooses at most one change for each reconcile, with the rules of `lost_members`, `scaling` and
+  `defragmentation`. `changes` builds the request.
 - `placement` chooses the nodes of members.
 - `data_adoption` handles a resource that is recreated over existing data.
 

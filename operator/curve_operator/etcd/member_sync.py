@@ -70,20 +70,13 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
     members += [Member(name, start="existing", votes=False) for name in listed if name not in membership.names]
     for index, member in enumerate(members):
         reported = listed[member.name]
-        if not reported.learner and not member.votes:
-            member = replace(member, votes=True, voting_since=context.now, down_since=None)
-        member = replace(
-            member, votes=not reported.learner, start="" if reported.started else "existing", seen=reported.started
-        )
-        # A member without a recorded node stays where its StatefulSet is. If it has none, it gets the best node, unless
-        # it has run before and so has data in an unknown place.
+        member = _with_vote(context, member, is_learner=reported.learner)
+        # `seen` records that etcd has reported the member as started.
+        member = replace(member, start="" if reported.started else "existing", seen=reported.started)
         if context.uses_host_paths and not member.node:
-            node = data_node(context.observed.get(StatefulSet, member.name))
-            others = [each.node for each in members if each.name != member.name]
-            member = replace(
-                member,
-                node=node or ("" if reported.started else context.placement.best_node(others, membership.shunned)),
-            )
+            # This includes the nodes that were chosen earlier in this loop.
+            other_nodes = [each.node for each in members if each.name != member.name]
+            member = replace(member, node=_choose_node(context, membership, member, other_nodes))
         members[index] = member
     former = [each for each in membership.former if each.name not in listed]
     # The directory of a voter that was never seen running may hold another etcd's data, so it is kept.
@@ -91,6 +84,25 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
     # A member that was removed as a learner has failed to join, so its node is avoided for a while.
     failed = {each.node: context.now for each in gone if each.node and not each.votes}
     return replace(membership, members=tuple(members), former=tuple(former), shunned={**membership.shunned, **failed})
+
+
+def _with_vote(context: EtcdContext, member: Member, *, is_learner: bool) -> Member:
+    """Record whether a member votes. If it has just been promoted, its time as a voter and its downtime start anew."""
+    if is_learner:
+        return replace(member, votes=False)
+    if member.votes:
+        return member
+    return replace(member, votes=True, voting_since=context.now, down_since=None)
+
+
+def _choose_node(context: EtcdContext, membership: MemberList, member: Member, other_nodes: list[str]) -> str:
+    """Return the node for the directory of a member that has none recorded, or "" if it is unknown."""
+    if node := data_node(context.observed.get(StatefulSet, member.name)):
+        return node
+    # A member that has run before has data in an unknown place.
+    if member.seen:
+        return ""
+    return context.placement.best_node(other_nodes, membership.shunned)
 
 
 def _former_members(context: EtcdContext, membership: MemberList) -> tuple[FormerMember, ...]:
@@ -121,8 +133,8 @@ def _has_lost_quorum(context: EtcdContext, membership: MemberList) -> bool:
     """Return whether etcd has run before and now has no working quorum."""
     view = context.observed.etcd
     serves = view.known and all(kind != CORRUPT for _, kind in view.alarms)
-    # An unfinished first bootstrap is not a loss. That of a recreated etcd, which has an `origin`, is one, so that
-    # the administrator can try again.
+    # An unfinished first bootstrap is not a loss. That of a recreated etcd is one, so that the administrator can try
+    # again. `origin` is the token with which etcd was last recreated.
     begun = bool(membership.origin) or any(each.start != "new" for each in membership.members)
     # If a majority of the pods is ready, etcd may work although the operator cannot reach it.
     return begun and not serves and 2 * sum(map(context.is_ready, membership.voters)) <= len(membership.voters)

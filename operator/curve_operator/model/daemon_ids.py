@@ -1,14 +1,23 @@
 """Match the IDs that the MDS gives chunkservers and metaservers to their StatefulSets.
 
-The MDS identifies a daemon by the ID stored on its disk, and Kubernetes by its StatefulSet. Only the IP address of a
-running pod links the two, so the status records the ID for times when the daemon is down.
+The MDS identifies a daemon by the ID stored on its disk, and Kubernetes by the name of its StatefulSet. Only the IP
+address of a running pod links the two, so the status records the ID for times when the daemon is down.
 
-A disk that is exchanged for an empty one registers under a new ID. Its daemon then *replaces* the old ID, which must be
-drained before the MDS retires it. An ID that merely appears under another name must not be drained.
+A disk that is exchanged for an empty one registers under a new ID. Its daemon then *replaces* the old ID, which is
+drained. But device names can also change in a reboot, so that a disk merely appears under another daemon. Such a disk
+must not be drained. If the status records ID 1 for daemon A and ID 2 for daemon B:
+
+    Event                                         A runs with   B runs with   Result
+    A is down                                     -             2             A has 1
+    A's disk is exchanged                         3             2             A has 3, and replaces 1
+    The disks swap names                          2             1             A has 2, B has 1
+    Disk 2 fails, and disk 1 takes its name       -             1             A has 2, B has 1
+    Then A gets an empty disk                     3             1             A has 3, and replaces 2
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from curve_operator import names
@@ -37,39 +46,40 @@ def status_entries(observed: ObservedCluster) -> dict[str, DiskStatus]:
 def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     """Return the IDs of all chunkservers and metaservers, by name. No two daemons get the same ID."""
     # IDs that were recorded for another cluster ID mean nothing to this MDS.
-    before = status_entries(observed) if observed.status.cluster_id == observed.cluster_id else {}
+    entries = status_entries(observed) if observed.status.cluster_id == observed.cluster_id else {}
+    recorded = {name: entry.id for name, entry in entries.items()}
     running = _running(observed)
-    recorded_ids = {name: item.id for name, item in before.items()}
-    all_recorded = set(recorded_ids.values())
-    running_names = {daemon_id: name for name, daemon_id in running.items()}
-
-    def find_absent_id(daemon_id: int) -> int:
-        """Return the ID of the disk that is really absent, for a daemon that last had `daemon_id`, or 0 if none is.
-
-        Device names can change, so that disk may now run under another daemon's name. It has then displaced the disk of
-        that daemon, and the search continues with the displaced one.
-
-        Suppose that daemon A had ID 1 and B had ID 2. Disk 2 fails, and after a reboot disk 1 has its device name, so B
-        runs with ID 1 and A is down. `find_absent_id(1)` is then 2, which becomes the ID of A.
-        """
-        visited = set()
-        while daemon_id in running_names and daemon_id not in visited:
-            visited.add(daemon_id)
-            daemon_id = recorded_ids.get(running_names[daemon_id], 0)
-        return 0 if daemon_id in running_names else daemon_id
+    # For each ID that is running, the ID that its present daemon had before.
+    displaced = {daemon_id: recorded.get(name, 0) for name, daemon_id in running.items()}
+    recorded_ids = set(recorded.values())
 
     found = {}
-    for name in {*before, *running}:
-        replaces = list(before[name].replaces) if name in before else []
-        # Only an ID that no daemon had before is a new disk. Disks that have swapped names do not replace anything.
-        if name in running and running[name] not in all_recorded:
-            replaces.append(recorded_ids.get(name, 0))
-        # An old disk may be running under another name. It must not be drained then, but the one that it displaced.
-        absent_ids = dict.fromkeys(map(find_absent_id, replaces))
-        unretired = tuple(each for each in absent_ids if each and each not in observed.mds.retired)
-        current_id = running.get(name) or find_absent_id(recorded_ids.get(name, 0))
-        found[name] = DaemonIds(id=current_id, replaces=unretired)
+    for name in {*recorded, *running}:
+        last_id = recorded.get(name, 0)
+        old_ids = list(entries[name].replaces) if name in entries else []
+        has_new_disk = name in running and running[name] not in recorded_ids
+        if has_new_disk:
+            old_ids.append(last_id)
+        absent_ids = dict.fromkeys(_find_absent_id(each, displaced) for each in old_ids)
+        replaces = tuple(each for each in absent_ids if each and each not in observed.mds.retired)
+        found[name] = DaemonIds(id=running.get(name) or _find_absent_id(last_id, displaced), replaces=replaces)
     return found
+
+
+def _find_absent_id(daemon_id: int, displaced: Mapping[int, int]) -> int:
+    """Return the ID of the disk that is really absent when a daemon no longer runs with `daemon_id`, or 0 if none is.
+
+    That is `daemon_id` itself, unless this disk now runs under another daemon. The search then continues with the disk
+    that it has displaced there. In the fourth row of the table, A has lost disk 1, which has displaced disk 2 at B.
+    """
+    visited = set()
+    while daemon_id in displaced:
+        # The disks have only swapped names, and all of them are running.
+        if daemon_id in visited:
+            return 0
+        visited.add(daemon_id)
+        daemon_id = displaced[daemon_id]
+    return daemon_id
 
 
 def _running(observed: ObservedCluster) -> dict[str, int]:
@@ -77,10 +87,13 @@ def _running(observed: ObservedCluster) -> dict[str, int]:
 
     A ready pod has registered with the MDS, which takes its address away from any previous holder.
     """
-    daemons: dict[int, set[str]] = {}
+    names_by_id: dict[int, set[str]] = {}
     for pod in observed.pods:
         name = pod.metadata.labels.get(names.LABEL_DAEMON)
-        if name and is_up(pod) and (view := observed.view_of(name)) and view.serving:
-            daemons.setdefault(view.id, set()).add(name)
-    # An ID that matches several pods is ambiguous, and is left out.
-    return {min(found): daemon_id for daemon_id, found in daemons.items() if len(found) == 1}
+        if not name or not is_up(pod):
+            continue
+        # `view_of` finds the MDS's report on the daemon at the pod's address.
+        if (view := observed.view_of(name)) and view.serving:
+            names_by_id.setdefault(view.id, set()).add(name)
+    # An ID that matches several daemons is ambiguous, and is left out.
+    return {matches.pop(): daemon_id for daemon_id, matches in names_by_id.items() if len(matches) == 1}

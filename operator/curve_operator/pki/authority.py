@@ -108,6 +108,7 @@ def rotate(authority: Authority, cluster: str, now: datetime, *, is_paused: bool
     """
     # A CA that was created while the clock was ahead is not valid yet, and neither is anything that it has signed.
     if any(is_premature(pair.cert, now) for pair in (authority.current, authority.upcoming) if pair):
+        # During a replacement, the corrected CA must still look old enough to sign, as `add_successor` made it.
         issued = now - _SKIPPED_OVERLAP if is_paused else now
         upcoming = authority.upcoming and _correct_dates(authority.upcoming, now, issued)
         corrected = Authority(_correct_dates(authority.current, now, issued), upcoming, authority.retired)

@@ -130,24 +130,34 @@ def disruption_budget(
     *,
     local: bool = False,
 ) -> Manifest:
-    """Return a PodDisruptionBudget.
+    """Return a PodDisruptionBudget that is named after `component`.
 
     Args:
-        covered: The components whose pods it selects. By default it selects those of `component`.
+        covered: The components whose daemons it selects. Without any, it selects all pods of `component`, and `exempt`
+            and `local` have no effect.
         exempt: The names of daemons of those components that it excludes.
         local: Whether it selects the daemons of local pools among them, instead of the others.
     """
     labels = names.labels(settings.name, component)
-    selector: dict[str, Any] = {"matchLabels": names.labels(settings.name) if covered else labels}
-    if covered:
-        how = {"operator": "NotIn", "values": list(exempt)} if exempt else {"operator": "Exists"}
-        selector["matchExpressions"] = [
-            {"key": names.LABEL_DAEMON, **how},
-            {"key": names.LABEL_COMPONENT, "operator": "In", "values": list(covered)},
-            {"key": names.LABEL_LOCAL, "operator": "Exists" if local else "DoesNotExist"},
-        ]
+    selector = _daemon_selector(settings, covered, exempt, local=local) if covered else {"matchLabels": labels}
     name = f"{settings.name}-{component}"
     return render(settings, "disruption.yaml.j2", name=name, labels=labels, selector=selector, away=max_unavailable)
+
+
+def _daemon_selector(
+    settings: ClusterSettings, components: Sequence[str], exempt: Sequence[str], *, local: bool
+) -> dict[str, Any]:
+    """Return the label selector for the local or the other daemons of some components, except those in `exempt`."""
+    # Kubernetes rejects NotIn with an empty list.
+    is_not_exempt = {"operator": "NotIn", "values": list(exempt)} if exempt else {"operator": "Exists"}
+    return {
+        "matchLabels": names.labels(settings.name),
+        "matchExpressions": [
+            {"key": names.LABEL_DAEMON, **is_not_exempt},
+            {"key": names.LABEL_COMPONENT, "operator": "In", "values": list(components)},
+            {"key": names.LABEL_LOCAL, "operator": "Exists" if local else "DoesNotExist"},
+        ],
+    }
 
 
 def local_disruption_budget(settings: ClusterSettings, exempt: Sequence[str]) -> Manifest:
@@ -243,6 +253,7 @@ def affinity(settings: ClusterSettings, component: str, options: PodOptions, *no
     if pinned:
         required = node_affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
         terms = required.setdefault("nodeSelectorTerms", [{}])
+        # A node must match any one term, so the pin is added to each of the user's terms.
         field = {"key": "metadata.name", "operator": "In", "values": pinned}
         if len(pinned) == 1:
             for term in terms:

@@ -41,6 +41,7 @@ class Ownership:
 
     Attributes:
         operator_id: The namespace/name of this operator's Lease.
+        run: The wrapped reconciler.
     """
 
     publisher: StatusPublisher
@@ -58,6 +59,7 @@ class Ownership:
         resource = await kube.get(self.kind, name, namespace)
         if resource is None:
             self._last_warned.pop((namespace, name), None)
+            # The reconciler must learn of the deletion, to release what it keeps in memory for the resource.
             return await self.run(namespace, name)
         deciding = resource
         # A file system follows its cluster, because its object servers run the cluster's image.
@@ -66,9 +68,11 @@ class Ownership:
         owner = operator_of(deciding)
         if owner == self.operator_id:
             return await self.run(namespace, name)
+        # Both remaining cases write to Kubernetes, which a process that has lost its Lease must not do.
         if not self.publisher.is_leader():
             return ReconcileResult(REQUEUE_WAITING)
         if owner:
+            # A file system that follows its cluster gets no warning, because the cluster is what must be transferred.
             if deciding is resource:
                 await self._warn_other_owner(resource, owner)
             return ReconcileResult(REQUEUE_IDLE)

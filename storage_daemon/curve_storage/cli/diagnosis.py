@@ -80,6 +80,7 @@ def show_protection(state: ClusterState, is_wanted: Callable[[str], bool], subje
     if verdicts & {protection.UNPROTECTED, protection.AT_RISK}:
         raise typer.Exit(8 if protection.UNPROTECTED in verdicts else 9)
     if gap or protection.UNKNOWN in verdicts:
+        # The worst verdict is listed first, and none here is worse than UNKNOWN.
         cause = gap or rows[0].reason
         raise Unavailable(f"cannot assess the protection of {subject or 'all PVCs'}: {cause}", todo="Run `doctor`")
 

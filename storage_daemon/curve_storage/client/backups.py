@@ -30,6 +30,8 @@ STAGING_DIRECTORY = "/clone"
 """The MDS directory of the volumes that are being copied or restored. Each is named after the ID of its task."""
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _POLL_SECONDS = 0.25
+_MIN_RETRY_SECONDS = 4 * _POLL_SECONDS
+"""A failed call is repeated only if at least this much time remains for the pause and the next attempt."""
 _OUTAGE_SECONDS = 120.0
 """How long `wait` tolerates that no instance of the service responds."""
 
@@ -128,7 +130,7 @@ class _LocatingChannel:
                 error = from_rpc_error(failure, where=where)
             # An Unavailable error with another `where` is the service's own answer, and not a failure to reach it.
             is_failover = isinstance(error, NotLeader) or (isinstance(error, Unavailable) and error.where == where)
-            if not is_failover or deadline - loop.time() < 4 * _POLL_SECONDS:
+            if not is_failover or deadline - loop.time() < _MIN_RETRY_SECONDS:
                 raise error
             await asyncio.sleep(_POLL_SECONDS)
 

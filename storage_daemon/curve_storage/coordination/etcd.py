@@ -52,6 +52,7 @@ _SCAN_SECONDS = 20.0
 """The time limit for one request that reads or counts a large range."""
 _MIN_BACKOFF_SECONDS = 0.05
 _MAX_BACKOFF_SECONDS = 0.5
+_MIN_ATTEMPT_SECONDS = 0.05
 # With this metadata, a member without a quorum returns an error instead of blocking.
 METADATA = (("hasleader", "true"),)
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
@@ -364,7 +365,7 @@ class EtcdClient:
             note_progress()
             position = self._current
             stubs = self.member(position)
-            timeout = max(0.05, min(attempt_timeout, end - loop.time()))
+            timeout = max(_MIN_ATTEMPT_SECONDS, min(attempt_timeout, end - loop.time()))
             started = perf_counter()
             try:
                 reply = await method(stubs)(request, timeout=timeout, metadata=METADATA)
@@ -374,14 +375,14 @@ class EtcdClient:
                 error = _translate(raised, stubs.address)
                 retryable = raised.code() in _FAILOVER_CODES
                 _failures.inc()
-                # Only a failure to connect proves that the request has not reached etcd.
+                # Among these errors, only a failure to connect proves that the request has not reached etcd.
                 unsent = "failed to connect" in (raised.details() or "").lower()
             # A lease renewal reports the failure of its stream in this way.
             except Unavailable as raised:
                 error = raised
                 retryable = True
                 unsent = False
-            # The channel was closed during the call.
+            # gRPC has refused to start the request, because the channel is closed.
             except aio.UsageError as raised:
                 error = Unavailable(str(raised), where=f"etcd {stubs.address}")
                 retryable = not self._closed
@@ -398,7 +399,7 @@ class EtcdClient:
             self.fail_over(position)
             failures += 1
             remaining = end - loop.time()
-            if remaining <= 0.05:
+            if remaining <= _MIN_ATTEMPT_SECONDS:
                 raise Unavailable(
                     f"etcd did not answer within {limit:g} s ({error.what})",
                     where=", ".join(target.address for target in self._targets),

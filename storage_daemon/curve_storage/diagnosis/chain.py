@@ -35,6 +35,7 @@ def list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     claims = state.kubernetes.claims if state.kubernetes else []
     if claim := next((each for each in claims if each.key == volume.name), None):
         yield link("PVC", claim.phase, needs=("claims", "pods", "nodes", "events", "drivers"))
+        # A pending PVC has no volume yet, so its chain ends at the StorageClass.
         if claim.phase == "Pending":
             yield link("class", claim.storage_class, needs=("classes",))
             return
@@ -48,7 +49,8 @@ def list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
         yield link("data process", "running", is_known=_find_reporting_nodes(state, volume).issuperset(volume.nodes))
 
     replicas = f"{volume.healthy_replicas} of {volume.replicas} are healthy" if volume.replicas else "no data yet"
-    redundancy = link("replicas", replicas, needs=("replica_sets", "disks"), is_known=not state.replica_doubt)
+    mds_can_judge_replicas = not state.replica_doubt
+    redundancy = link("replicas", replicas, needs=("replica_sets", "disks"), is_known=mds_can_judge_replicas)
     is_reduced = redundancy.state == "ok" and (volume.healthy_replicas or 0) < volume.replicas
     yield replace(redundancy, state="degraded") if is_reduced else redundancy
     if disks := {disk.id for disk in state.disks_of(volume)}:

@@ -51,6 +51,7 @@ async def collect_state(
     """
     # Parsing the metrics of many daemons takes a while, which must not count against the time limit of the others.
     timeout = aiohttp.ClientTimeout(total=5 * TIMEOUT_SECONDS, sock_connect=TIMEOUT_SECONDS, sock_read=TIMEOUT_SECONDS)
+    # Compression is off, so that a small answer cannot expand in memory before `_read_metrics` checks its size.
     async with aiohttp.ClientSession(
         timeout=timeout, auto_decompress=False, skip_auto_headers=["Accept-Encoding"]
     ) as session:

@@ -90,5 +90,7 @@ def _may_replace(disk: Disk, source: Disk, members: list[Disk], replica_set: Rep
     zones = {member.zone for member in members}
     missing_zones = replica_set.zones - len(zones)
     missing_replicas = len(replica_set.disks) - len(members)
+    # A zone may be used twice only if the replicas placed after this one can still supply all missing zones. With three
+    # replicas in two zones, survivors in A and B allow any zone, but survivors in A and A require a new one.
     needs_new_zone = missing_zones >= missing_replicas
     return not (needs_new_zone and disk.zone in zones)

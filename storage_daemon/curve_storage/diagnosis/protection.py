@@ -163,7 +163,7 @@ class _Assessor:
             no_backup = "it has no backup" if self._has_store else "the cluster has no backup target"
             problem = problem or _Problem(no_backup)
 
-        # Whatever could not be read is reported as unknown, never as missing.
+        # The above trusts the state. Now override whatever rests on a gap: it is unknown, never missing.
         can_look_up = self._can_look_up_backups(volume)
         if not can_look_up or _has_only_unreadable(backups):
             # The newest ready request provides a last known time.
@@ -188,6 +188,7 @@ class _Assessor:
         )
 
     def _can_look_up_backups(self, volume: Volume) -> bool:
+        """Return whether `_backups` is current and complete for a volume. Without a store, it is rightly empty."""
         lacks_series = self._has_store and not volume.backup_series
         return not (self._is_stale or "backups" in self._gaps or lacks_series)
 
@@ -207,15 +208,21 @@ class _Assessor:
         """Return the newest snapshot among a volume's VolumeSnapshots (`points`) and those that the MDS lists."""
         times = [each.time for each in points if each.kind == SNAPSHOT and each.state == "ready"]
         newest = max(times + [each.created for each in self._snapshots[volume.path]], default=None)
-        # The MDS does not know the snapshots of shared files, so only their VolumeSnapshots reveal them.
-        is_complete = bool(self._state.kubernetes) if volume.kind == FILE else "snapshots" not in self._gaps
-        # A VolumeSnapshot without a kind, whose class is missing, may be a snapshot too.
-        is_complete &= "volume_snapshots" not in self._gaps and all(each.kind for each in points)
-        if self._is_stale or (newest is None and not is_complete):
+        if self._is_stale or (newest is None and not self._knows_all_snapshots(volume, points)):
             return Latest("unknown", newest)
         if any(each.kind == SNAPSHOT and each.state == "failed" and each.time > (newest or 0) for each in points):
             return Latest("warning", newest, "last attempt failed")
         return _NONE if newest is None else Latest("ok", newest)
+
+    def _knows_all_snapshots(self, volume: Volume, points: Sequence[RestorePoint]) -> bool:
+        """Return whether finding no snapshot of a volume proves that it has none."""
+        # A VolumeSnapshot without a kind, whose class is missing, may be a snapshot too.
+        if "volume_snapshots" in self._gaps or not all(each.kind for each in points):
+            return False
+        if volume.kind == FILE:
+            # The MDS does not know the snapshots of shared files, so only their VolumeSnapshots reveal them.
+            return bool(self._state.kubernetes)
+        return "snapshots" not in self._gaps
 
     def _assess_backup(
         self, backups: Sequence[Backup], requests: Sequence[RestorePoint], schedules: Sequence[Schedule]

@@ -44,6 +44,7 @@ def changes(
         seconds = scrape.time - time
         if seconds <= 0:
             continue
+        # An idle series gets an empty mapping instead of a rate of 0 for each of its counters.
         changed = {} if series.values == old else series.values
         rates = {
             name: (value - old[name]) / seconds for name, value in changed.items() if name in old and _is_counter(name)

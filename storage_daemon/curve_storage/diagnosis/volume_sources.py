@@ -6,7 +6,8 @@ A `Volume` is one of three things, which its path tells apart:
     fs/        the whole file system `fs`
     fs/dir     a quota directory of `fs`
 
-A volume's `placement` is a little-endian bitmap of the groups of copysets on which it depends.
+A volume's `placement` is a little-endian bitmap in which bit i is set if it depends on `state.replica_sets[i]`. A
+*replica set* stands for all copysets that have the same disks and the same health.
 """
 
 from __future__ import annotations

@@ -156,7 +156,8 @@ RESEND_BIT: Final = 1 << 63
 # The ID of an INTERRUPT is that of the interrupted request with this bit set.
 INTERRUPT_BIT: Final = 1
 
-IN_HEADER: Final = Struct("<IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen (8 bytes), padding
+# len, opcode, unique (the request's ID), nodeid, uid, gid, pid, total_extlen (in units of 8 bytes), padding
+IN_HEADER: Final = Struct("<IIQQIIIHH")
 IN_HEADER_START: Final = Struct("<IIQQ")  # len, opcode, unique, nodeid: all that most requests need
 IN_HEADER_CALLER: Final = Struct("<III")  # uid, gid, pid: after IN_HEADER_START
 OUT_HEADER: Final[Struct] = Struct("<IiQ")  # len, error (negative errno), unique
@@ -199,8 +200,9 @@ LK_OUT: Final = Struct("<QQII")  # start, end, type, pid
 LSEEK_IN: Final = Struct("<QqII")  # fh, offset, whence, padding
 LSEEK_OUT: Final = Struct("<Q")
 DIRENT: Final = Struct("<QQII")  # ino, offset of the next entry, name length, type; the name, padded to 8 bytes
+# In the flags of EXPIRE_ENTRY: make the kernel look the name up again, without detaching what is mounted on it.
 EXPIRE_ONLY: Final = 1
-EXPIRE_ENTRY: Final = Struct("<QII")  # parent, length of the name, flags
+EXPIRE_ENTRY: Final = Struct("<QII")  # The body of Notify.INVAL_ENTRY: parent, length of the name, flags
 NOTIFY_INVAL_INODE: Final = Struct("<Qqq")  # ino, offset (negative: attributes only), length
 NOTIFY_STORE: Final = Struct("<QQII")  # ino, offset, size, padding
 

@@ -15,6 +15,10 @@ from curve_storage.fuse.ops import Attributes, DirectoryEntry, Operations
 from curve_storage.fuse.request import Request
 
 Handler = Callable[[Operations, Request, int, memoryview], Awaitable[bytes | int]]
+"""Takes a request with its inode number and its body, and returns the body of the reply or an errno."""
+
+_FSYNC_DATA_ONLY: Final = 1
+_MAX_NAME_BYTES: Final = 255
 
 
 def errno_for(error: BaseException) -> int:
@@ -33,7 +37,7 @@ def errno_for(error: BaseException) -> int:
 
 
 def encode_attributes(attributes: Attributes) -> bytes:
-    """Encode `attributes` as a struct fuse_attr."""
+    """Encode `attributes` as a struct fuse_attr. Its one time serves as the atime, the mtime and the ctime."""
     seconds = int(attributes.time)
     nanoseconds = int((attributes.time - seconds) * 1e9)
     blocks = -(-attributes.size // 512)
@@ -94,7 +98,7 @@ async def _readdir(ops: Operations, request: Request, ino: int, body: memoryview
 
 async def _fsync(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     handle, flags, _ = abi.FSYNC_IN.unpack_from(body)
-    await ops.fsync(request, ino, handle, bool(flags & 1))
+    await ops.fsync(request, ino, handle, bool(flags & _FSYNC_DATA_ONLY))
     return b""
 
 
@@ -112,8 +116,9 @@ async def _fallocate(ops: Operations, request: Request, ino: int, body: memoryvi
 async def _statfs(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     space = await ops.statfs(request, ino)
     return abi.STATFS_OUT.pack(
-        space.blocks, space.free, space.free, space.files, space.files_free, space.block_size, 255, space.block_size, 0
-    )
+        space.blocks, space.free, space.free, space.files, space.files_free, space.block_size, _MAX_NAME_BYTES,
+        space.block_size, 0,
+    )  # fmt: skip
 
 
 async def _reply_empty(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:

@@ -340,8 +340,8 @@ class MdsDaemon:
         if term is None:
             return
         term.close()
-        # Large tables are exempt from Python's garbage collector, and are freed only if that is undone. Its next full
-        # collection then takes long, which is worthwhile only if there is much to free.
+        # To keep its pauses short, Python's garbage collector skips long-lived objects, so it would never free this
+        # term's tables. Undoing that costs one long pause, which a cluster without any volumes (`entries`) is spared.
         if term.context.tables.entries:
             unfreeze_tables()
         if self._known_leader is not None and self._known_leader.value == self._config.advertise:

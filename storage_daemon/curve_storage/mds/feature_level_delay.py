@@ -56,6 +56,8 @@ class FeatureLevelDelay:
 
     async def restart(self, level: int, now: float) -> None:
         """Begin the delay again."""
+        # This is called at every check while a daemon lacks the level, so etcd is written only if there may be time to
+        # erase: that of an earlier leader at this term's first call, or what this term has counted.
         may_have_saved_time = not self.is_counting or self._elapsed > 0
         if may_have_saved_time:
             await self._store(level, 0)
@@ -63,7 +65,10 @@ class FeatureLevelDelay:
         self._elapsed = 0.0
 
     def is_save_due(self, level: int) -> bool:
-        """Return whether the delay is still running, and has advanced enough since this term last saved it."""
+        """Return whether the delay is still running, and has advanced enough since this term last saved it.
+
+        This term must have stored the seconds of `level` before, with `save` or `restart`.
+        """
         if self.is_over:
             return False
         saved = self._context.tables.counters[_SAVED_SECONDS.format(level)]

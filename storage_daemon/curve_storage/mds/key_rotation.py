@@ -115,10 +115,11 @@ class KeyRotation:
         available = {key for key, each in tables.copysets.items() if context.monitor.is_available(each, now)}
         records: defaultdict[CopysetKey, dict[int, bytes]] = defaultdict(dict)
         unfinished: set[int] = set()
-        async for entry in cooperatively(entries, 5):
+        async for entry in cooperatively(entries, per_step=5):
             copysets = tables.copysets_with_layers(entry.id)
             record = key_records.encode(entry)
-            # Otherwise every run would repeat the requests to the other copysets for as long as one is down.
+            # Send nothing for a volume while one of its copysets is down. It could not finish, so every run would
+            # repeat the requests to the others.
             if not available.issuperset(copysets):
                 unfinished.add(entry.id)
                 continue

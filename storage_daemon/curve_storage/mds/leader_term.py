@@ -55,7 +55,8 @@ from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology import isolated_leaders
 from curve_storage.mds.topology.admin_state import AdminStates
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
-from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
+from curve_storage.mds.topology.metadata_stamp import STAMP_INTERVAL
+from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.topology.pool_abandonment import PoolAbandonment
 from curve_storage.mds.topology.pool_creation import PoolCreation
 from curve_storage.mds.topology.pool_deletion import PoolDeletion

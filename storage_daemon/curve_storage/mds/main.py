@@ -53,9 +53,7 @@ def main(argv: list[str] | None = None) -> int:
 
 async def _serve(config: MdsConfig, path: Path) -> None:
     daemon = MdsDaemon(config, SystemClock())
-    limit_pauses()
-    # By default, the tables grow so much between two full collections that one of them takes over 100 ms.
-    gc.set_threshold(*gc.get_threshold()[:2], 1)
+    _keep_garbage_collections_short()
     loop = asyncio.get_running_loop()
     for signum in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signum, daemon.stop)
@@ -64,6 +62,19 @@ async def _serve(config: MdsConfig, path: Path) -> None:
         await daemon.run()
     finally:
         reloader.cancel()
+
+
+def _keep_garbage_collections_short() -> None:
+    """Make Python's full garbage collections frequent, so that each one has few objects to visit.
+
+    After `limit_pauses`, the survivors of a slow collection are excluded from later ones. With the default threshold,
+    the MDS's tables would still grow so much between two full collections that one of them takes over 100 ms.
+    """
+    limit_pauses()
+    young_threshold, middle_threshold, _ = gc.get_threshold()
+    # A full collection is due after more than this many collections of the middle generation. The default is 10.
+    full_threshold = 1
+    gc.set_threshold(young_threshold, middle_threshold, full_threshold)
 
 
 async def _reload_etcd_endpoints(daemon: MdsDaemon, path: Path) -> None:

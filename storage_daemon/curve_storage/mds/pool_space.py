@@ -59,6 +59,8 @@ class PoolSpace:
             is_lost = not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE
             disks = lost if is_lost else present
             disks.append(capacity.Disk(record.zone, record.machine, self._context.disk_usage(member)[0]))
+        # Lost disks count only if the pool cannot be placed without them while a majority still serves. Otherwise three
+        # nodes with one down would have no capacity at all.
         counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)
         return capacity.usable_bytes(counted, pool.replicas, pool.zones)
 
@@ -120,6 +122,7 @@ class PoolSpace:
                 self.ledger, pool, self.installed_capacity(pool), missing,
                 tenant=tenant, may_purge=lambda volumes: recovered not in volumes,
             )  # fmt: skip
+        # This raises PoolFull. `protected` is the trash that was not chosen, and only affects the error's advice.
         capacity.check_provisioning(
             pool=pool, capacity=usable, provisioned=provisioned - freed, requested=size, over_provisioning=factor,
             protected=self.ledger.totals(pool).reclaimable - freed,

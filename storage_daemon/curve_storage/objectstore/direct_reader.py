@@ -174,9 +174,11 @@ class DirectReader:
     def record_failure(self) -> None:
         """Count a read that is left to the object server. Repeated failures pause direct reads."""
         self.fallbacks += 1
-        # Failures during a pause do not extend it. `is_paused` ignores the time while failures are tolerated.
-        if not self.is_paused:
-            self._failures += 1
+        # Failures during a pause do not extend it.
+        if self.is_paused:
+            return
+        self._failures += 1
+        if self._failures > _TOLERATED_FAILURES:
             doublings = min(self._failures - _TOLERATED_FAILURES - 1, 16)
             self._paused_until = self._loop.time() + min(_MAX_PAUSE, _MIN_PAUSE * 2.0**doublings)
 

@@ -18,8 +18,15 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
-_TCP_INFO: Final = struct.Struct("=B23xI24xI64xQQ8xI")
-"""The fields state, unacked, last_data_recv, bytes_acked, bytes_received and notsent_bytes of `struct tcp_info`."""
+_TCP_INFO: Final = struct.Struct(
+    "=B"  # tcpi_state
+    "23xI"  # tcpi_unacked
+    "24xI"  # tcpi_last_data_recv
+    "64xQ"  # tcpi_bytes_acked
+    "Q"  # tcpi_bytes_received
+    "8xI"  # tcpi_notsent_bytes
+)
+"""The fields that are read from Linux's `struct tcp_info`. "23x" skips 23 bytes of other fields."""
 _TCP_SYN_SENT: Final = 2
 _CHECKS_PER_TIMEOUT: Final = 30
 _MAX_CHECK_INTERVAL_SECONDS: Final = 1.0
@@ -77,14 +84,27 @@ def _read_connections(now: float) -> dict[str, Connection]:
     return connections
 
 
+def _may_carry_upload(connection: Connection, start: float, timeout: float) -> bool:
+    """Return whether a connection could be the one on which an upload that began at `start` is still unanswered.
+
+    On that connection, the server has sent nothing since an earlier reply or the TLS handshake. The upload may have had
+    to open the connection first, so the handshake is allowed to end up to one `timeout` after `start`.
+    """
+    return connection.received_at <= start + timeout
+
+
 def upload_deadline(connections: Iterable[Connection], start: float, timeout: float, reply_timeout: float) -> float:
     """Return when an upload that began at `start` times out unless it makes further progress.
 
     `timeout` applies while any candidate connection has bytes left to send, and `reply_timeout` once none has.
+    For example, with a `start` of 0, a `timeout` of 30, a `reply_timeout` of 120 and one connection:
+
+        Server last sent data   Backlog last moved   Bytes left   Deadline
+        at 0                    at 50                yes          50 + 30
+        at 0                    at 50                no           50 + 120
+        at 31                   at 50                yes          0 + 120, because this is another request
     """
-    # The server is silent between the TLS handshake and its reply. A connection on which it has spoken more than one
-    # timeout after the start therefore carries other requests.
-    candidates = [each for each in connections if each.received_at <= start + timeout]
+    candidates = [each for each in connections if _may_carry_upload(each, start, timeout)]
     last_progress = max([start, *(each.moved_at for each in candidates)])
     return last_progress + (timeout if any(each.has_backlog for each in candidates) else reply_timeout)
 

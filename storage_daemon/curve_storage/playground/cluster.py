@@ -285,18 +285,9 @@ class Playground:
         """Write the state and the configuration files, and stop the daemons that must restart for new settings."""
         is_new = not self.exists
         settings = self._load_or_create_state(options)
-        store = _prepare_backup_store(options.backup_store) if options.backup_store else settings.backup_store
-        keys = settings.encryption_keys
-        if options.encryption_keys is not None:
-            keyring.load(options.encryption_keys)
-            keys = str(options.encryption_keys.absolute())
-        changes_keys = keys != settings.encryption_keys
-        # Stop the snapshotclone service, so that `up` starts it again with the new settings.
-        if (store, keys) != (settings.backup_store, settings.encryption_keys):
-            settings.backup_store = store
-            settings.encryption_keys = keys
-            if service := settings.identity("snapshotclone"):
-                terminate([service])
+        former_keys = settings.encryption_keys
+        _apply_backup_store_and_keys(settings, options)
+        changes_keys = settings.encryption_keys != former_keys
         settings.snapshotclone |= options.snapshotclone or bool(settings.backup_store)
         adds_files = options.files and not settings.metaservers
         if adds_files:
@@ -307,6 +298,7 @@ class Playground:
                 "the path is too long for Unix sockets", where=str(self.directory), todo="Choose a shorter --dir"
             )
         if options.tls is not None:
+            # An existing playground has its certificate already, or `_check_same` would have refused the option.
             if is_new:
                 settings.tls = issue_certificate(self.directory.absolute() / "tls").model_dump(mode="json")
             assert layout.tls is not None
@@ -349,6 +341,7 @@ class Playground:
 
         Sparse pools may be larger than the free space, as long as the logs fit and one pool fits on the file system.
         """
+        # A chunkserver whose place names a data directory is stored elsewhere.
         local_count = sum(1 for n in range(1, wanted.all_chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
         max_bytes = local_count * (wanted.disk_size + wanted.log_size) + GiB // 2
         total, _, free = shutil.disk_usage(self.directory)
@@ -457,6 +450,21 @@ class Playground:
                 shutil.rmtree(entry)
             else:
                 entry.unlink()
+
+
+def _apply_backup_store_and_keys(settings: state.PlaygroundState, options: PlaygroundOptions) -> None:
+    """Update these two settings. If either changes, stop the snapshotclone service, so that `up` starts it again."""
+    store = _prepare_backup_store(options.backup_store) if options.backup_store else settings.backup_store
+    keys = settings.encryption_keys
+    if options.encryption_keys is not None:
+        # This only checks that the file is a valid keyring.
+        keyring.load(options.encryption_keys)
+        keys = str(options.encryption_keys.absolute())
+    if (store, keys) != (settings.backup_store, settings.encryption_keys):
+        settings.backup_store = store
+        settings.encryption_keys = keys
+        if service := settings.identity("snapshotclone"):
+            terminate([service])
 
 
 def _prepare_backup_store(store: str) -> str:

@@ -155,6 +155,7 @@ class PlaygroundLayout:
         self.directory = directory
         self.state = state
         self.logs = directory / "logs"
+        # The user's copy of config/client.yaml. It is created when the playground is ready, and removed when it stops.
         self.client_file = directory / "client.yaml"
         self.host_root = directory / "volumehost"
         self.host_socket = self.host_root / "host.sock"
@@ -288,6 +289,7 @@ class PlaygroundLayout:
         if self.state.sparse:
             files["sparse"] = True
         config = {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "chunk_files": files}
+        # The chunkservers after the ordinary ones each belong to a local pool, and have their node as their zone.
         if n > self.state.chunkservers:
             pool = self.state.local_pools[n - self.state.chunkservers - 1]
             config |= {"pool": pool, "zone": config["server"]}

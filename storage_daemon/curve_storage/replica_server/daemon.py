@@ -176,7 +176,7 @@ class ReplicaDaemon:
             self.identity = await self._register()
         else:
             # The server does not wait for this, so that it can serve its replicas while no MDS is available.
-            self.start(self._register_again())
+            self.start(self._register_known_disk())
 
     def create_host(
         self, on_fatal: Callable[[CurveError], None], *, max_apply_entries: int = MAX_APPLY_ENTRIES
@@ -290,13 +290,14 @@ class ReplicaDaemon:
         if self.heartbeat is not None:
             self.heartbeat.report()
         else:
-            self.start(self._register_again())
+            self.start(self._register_known_disk())
         request.reply()
 
     def _register_after_not_found(self) -> None:
         """Register again because the MDS does not know this disk, unless that is already in progress.
 
-        A rejection is logged only at debug level, because the failing heartbeats already show it.
+        Unlike in `_register_known_disk`, a rejection does not stop the server. It is logged only at debug level,
+        because the failing heartbeats already show it.
         """
 
         async def introduce() -> None:
@@ -311,7 +312,7 @@ class ReplicaDaemon:
             self._registering = True
             self.start(introduce())
 
-    async def _register_again(self) -> None:
+    async def _register_known_disk(self) -> None:
         """Register a disk that already has an ID, to update its address. A disk of another cluster fails here."""
         self.mark.pending_registrations += 1
         try:

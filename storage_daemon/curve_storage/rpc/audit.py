@@ -217,6 +217,7 @@ class AuditInterceptor(aio.ServerInterceptor):
             return
         fields = origin._asdict() | details | {"suppressed": suppressed}
         if "request" in fields:
+            # `_is_administrator` does not apply here, because a caller without a role may have been refused.
             is_trusted = origin.role == caller_identity.ADMINISTRATOR.uri
             is_too_long = not is_trusted and fields["request"].ByteSize() > _MAX_UNTRUSTED_REQUEST_BYTES
             fields["request"] = "(too long)" if is_too_long else _describe("request", fields["request"])

@@ -342,7 +342,8 @@ class _Method:
         self._deserializer = deserializer
 
     async def __call__(self, request: Any, *, timeout: float | None = None, wait_for_ready: bool = True) -> Any:
-        # A background loop that makes many requests, or waits for an unreachable MDS, does not hang.
+        # Report a sign of life, so that a background loop that makes many requests, or waits for an unreachable MDS, is
+        # not considered to hang.
         note_progress()
         try:
             return await self._call_leader(

@@ -124,6 +124,7 @@ class SnapshotCloneDaemon:
             await server.start()
             stack.push_async_callback(server.stop, 0.2)
             credentials = CredentialFiles(lambda: [config.tls, config.etcd.tls])
+            # The lambda is the daemon's own liveness check, which never finds a problem.
             endpoint = HttpEndpoint(
                 *split_address(config.http), metrics.registry(), lambda: None, self.ready, credentials=credentials
             )

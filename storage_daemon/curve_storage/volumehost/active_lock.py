@@ -10,6 +10,9 @@ The hosts communicate only through locks on files in the root directory, so a ho
 In a handover, the new host sets `asking.lock`. The active host notices that, releases `host.lock` and `willing.lock`,
 and becomes the standby. It cannot take them back while the request is set. The new host takes both and clears its
 request.
+
+A host that allows handovers takes `willing.lock` before `host.lock`, and releases it after `host.lock`. A standby that
+gets `willing.lock` but not `host.lock` has therefore found an active host that never steps down.
 """
 
 from __future__ import annotations
@@ -51,7 +54,8 @@ class ActiveHostLock:
 
     Attributes:
         holder_refuses_handover: Whether the last `try_acquire` found an active host that never steps down, because
-            it does not allow handovers.
+            it does not allow handovers. This is meaningful only with `allows_handover`: any other host does not test
+            `willing.lock`, and exits instead of waiting as a standby.
     """
 
     def __init__(self, root: Path, *, allows_handover: bool) -> None:
@@ -75,15 +79,14 @@ class ActiveHostLock:
             # Another host has asked first.
             self.holder_refuses_handover = False
             return False
-        # A host that allows handovers takes `willing.lock` before `host.lock`, and releases it afterwards.
         if self._allows_handover and not self._handover_allowed.try_set():
-            # The active host has that flag, so it steps down on request.
+            # The active host has `willing.lock`, so it steps down on request.
             self.holder_refuses_handover = False
             return False
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            # A host is active, and was not found to have `willing.lock`.
+            # A host is active without `willing.lock`. Give that flag back, because only the active host may keep it.
             self._handover_allowed.clear()
             self.holder_refuses_handover = True
             return False

@@ -159,8 +159,12 @@ class VolumeHostDaemon:
             while not (done() or (task is not None and task.done())):
                 if stop_requested.done():
                     self._active_lock.announce_leaving()
-                is_slow = patient and not stop_requested.done()
-                pause = seconds_to_next_tick(_PATIENT_INTERVAL, self._clock.monotonic()) if is_slow else _POLL_INTERVAL
+                if patient and not stop_requested.done():
+                    # Periodic tasks that end their pauses on the same tick share one wake-up of the process.
+                    pause = seconds_to_next_tick(_PATIENT_INTERVAL, self._clock.monotonic())
+                else:
+                    pause = _POLL_INTERVAL
+                # The stop request and `task` cut the pause short. `asyncio.wait` would not pause for a finished one.
                 if waiting := [each for each in (stop_requested, task) if each is not None and not each.done()]:
                     await asyncio.wait(waiting, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
                 else:

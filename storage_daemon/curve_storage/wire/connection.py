@@ -112,6 +112,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._rest: memoryview | None = None
         # How many of the next bytes belong to the payload of a refused frame.
         self._discard = 0
+        # The pieces of the queued frames, whether they include a large payload, and whether a flush will follow.
         self._out: list[Buffer] = []
         self._out_large = False
         self._flush_due = False
@@ -351,7 +352,8 @@ class FrameConnection(asyncio.BufferedProtocol):
             )
             return
         max_meta, max_payload = self.limits.get(kind, UNKNOWN_LIMITS)
-        # Only servers have their own table of limits.
+        # A server replaces `limits` with a copy that it may extend. A client keeps the shared table, and treats an
+        # unknown type as a violation.
         is_server = self.limits is not KNOWN_LIMITS
         is_within_limits = meta_length <= max_meta and payload_length <= max_payload
         if is_server and kind not in self.limits and is_within_limits:
@@ -415,6 +417,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         out = self._out
         pieces = _as_list(payload)
         length = sum(len(piece) for piece in pieces)
+        # The table has the precomputed limits of the known types. Any other type gets the defaults.
         max_meta, max_payload = KNOWN_LIMITS.get(kind) or limits(kind)
         if len(meta) > max_meta or length > max_payload:
             raise InvalidArgument(

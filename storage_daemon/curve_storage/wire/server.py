@@ -10,6 +10,8 @@ A frame passes through `ServerConnection.admit` when its header and parameters (
 
 A client presents its token in a HELLO message, which it repeats when the token changes. If the token is rejected or
 expires, the connection stays open for a while and its requests are refused, so that the client can send a new one.
+
+A refusal with the request ID 0 concerns the connection itself, which the server then closes.
 """
 
 from __future__ import annotations
@@ -323,6 +325,8 @@ class ServerConnection(ReplyingConnection):
     def buffer_updated(self, nbytes: int) -> None:
         self.auth.revoke_if_expired()
         server = self.server
+        # The server's flag tells handlers that `after_frames` will follow. This connection's flag tells `Request.reply`
+        # that it can leave the flush to this method.
         server.receiving = self.is_receiving = True
         try:
             super().buffer_updated(nbytes)
@@ -391,6 +395,7 @@ class ServerConnection(ReplyingConnection):
 
 _decode_hello: Final = msgspec.msgpack.Decoder(Hello).decode
 STRUCTURE_ERRORS: tuple[type[Exception], ...] = (msgspec.MsgspecError, struct.error)
+"""The errors that a handler raises when it decodes malformed meta, which is the client's fault."""
 
 
 class Server:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import CurveError, InUse, NotFound, NotLeader, Unauthenticated, Unavailable
-from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL
+from curve_storage.mds.topology.metadata_stamp import STAMP_INTERVAL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient

@@ -27,7 +27,7 @@ from curve_operator.clients import etcd
 from curve_operator.components.base import server_sans
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.cluster.secrets import parse_authority
-from curve_operator.etcd import next_change
+from curve_operator.etcd import defragmentation
 from curve_operator.kube.connection import connect
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
@@ -197,8 +197,8 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
         found = await site.kube.get_manifest(StatefulSet, name, NAMESPACE)
         assert found and found["metadata"]["generation"] == 1, f"{name} was restarted"
 
-    monkeypatch.setattr(next_change, "MIN_DEFRAGMENT_BYTES", 1 << 20)
-    monkeypatch.setattr(next_change, "DEFRAGMENT_INTERVAL", timedelta(0))
+    monkeypatch.setattr(defragmentation, "MIN_DEFRAGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr(defragmentation, "DEFRAGMENT_INTERVAL", timedelta(0))
     client = await site.client(names.ETCD_CLIENT)
     for size in (*[1 << 20] * 6, 1):
         revision = await client.put(b"ballast", bytes(size))

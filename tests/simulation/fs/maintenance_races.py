@@ -18,7 +18,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.fs.client.background import SESSION_RENEW_INTERVAL
-from curve_storage.fs.maintenance import garbage, orphans, policy
+from curve_storage.fs.maintenance import garbage, orphans, plans, policy
 from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
 from curve_storage.fs.metadata.partition import Partition
@@ -87,7 +87,7 @@ class _Script:
         chunk = await load_chunk(self._session.metadata, handle.node, 0)
         assert chunk is not None
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(policy, "_USUAL_WINDOW", window)
+            patch.setattr(plans, "_USUAL_WINDOW", window)
             patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", 2 * _BLOCK)
             plan = policy.choose(chunk.slices, policy.Conditions(threshold=1, idle=idle))
         assert plan is not None

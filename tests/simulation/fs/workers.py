@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import dump, fsck
-from curve_storage.fs.maintenance import orphans, policy, tiering
+from curve_storage.fs.maintenance import orphans, plans, policy, tiering
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops import write_budgets
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
@@ -61,7 +61,7 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
         patch.setattr(module, "MAX_DIRECTORY_INLINE_BYTES", inline_limit)
     patch.setattr(tiering, "MIN_FILE_BYTES", 1)
     patch.setattr(write_budgets, "_MIN_ALLOWANCE", 32 * KiB)
-    patch.setattr(policy, "_USUAL_WINDOW", rng.choice((4, policy._USUAL_WINDOW)))
+    patch.setattr(plans, "_USUAL_WINDOW", rng.choice((4, plans._USUAL_WINDOW)))
     patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", rng.choice((8 * KiB, policy._BYTES_PER_REMOVED_SLICE)))
     patch.setattr(maintainer, "SESSION_TTL", _ORPHAN_INTERVAL)
     patch.setattr(chunk_scanner, "_RECHECK_SECONDS", 15.0)

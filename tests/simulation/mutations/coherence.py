@@ -80,7 +80,7 @@ def new_data_processes_acknowledge_at_once(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("An invalidation overtakes a reply that the kernel has not processed yet", FILES, _RACES)
 def invalidations_overtake_replies(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(PendingReplies, "_is_pending", lambda self, reply: self.on_request(reply.tid))
+    patch.setattr(PendingReplies, "_examine", lambda self, reply: self.on_request(reply.tid))
 
 
 @mutation("The timeouts of a reply that the kernel processes late count from when it was sent", FILES, _RACES)

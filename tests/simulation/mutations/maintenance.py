@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.data.reader import ContentReader
-from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance import plans, policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.ops import captured_slices, compaction, sharing, slices, snapshot_pages
@@ -77,11 +77,11 @@ def objects_are_deleted_after_an_unknown_outcome(patch: pytest.MonkeyPatch) -> N
     copy_all = Compactor._copy_all
     uploaded = list[Slice]()
 
-    def record(self: Compactor, chunk: Chunk, plan: policy.Plan, targets: list[Slice]) -> Any:
+    def record(self: Compactor, chunk: Chunk, plan: plans.Plan, targets: list[Slice]) -> Any:
         uploaded[:] = targets
         return copy_all(self, chunk, plan, targets)
 
-    async def execute(self: Compactor, chunk: Chunk, plan: policy.Plan, *, cold: bool = False) -> bool:
+    async def execute(self: Compactor, chunk: Chunk, plan: plans.Plan, *, cold: bool = False) -> bool:
         try:
             return await original(self, chunk, plan, cold=cold)
         except asyncio.CancelledError:

@@ -33,7 +33,7 @@ from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import context, directory_reader, task_run
 from curve_storage.snapshotclone.steps import packs as pack_writing
-from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format
+from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format, page_grouper
 from curve_storage.snapshotclone.store.directory_format import Extent, ItemEncoder
 from curve_storage.snapshotclone.tasks.supervisor import Supervisor
 from curve_storage.units import GiB
@@ -51,7 +51,7 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a few small files need several pieces, packs, pages and checkpoints."""
     monkeypatch.setattr(directory_packer, "AVERAGE_PIECE_BYTES", 1)
     monkeypatch.setattr(directory_packer, "_METADATA_PIECE_BYTES", 100)
-    monkeypatch.setattr(directory_packer, "_PAGE_WEIGHT", 12_000)
+    monkeypatch.setattr(page_grouper, "_PAGE_WEIGHT", 12_000)
     monkeypatch.setattr(directory_unpacker, "ITEMS_PER_PAGE", 4)
     monkeypatch.setattr(directory_reader, "OBJECT_SIZE", 40_000)
     monkeypatch.setattr(pack_writing, "PACK_BYTES", 40_000)

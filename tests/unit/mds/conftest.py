@@ -18,7 +18,7 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.topology.heartbeat import HeartbeatResult
-from curve_storage.mds.topology.metadata_version import MetadataMark
+from curve_storage.mds.topology.metadata_mark import MetadataMark
 from curve_storage.mds.topology.orders import Order, OrderKind
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.reports import ReplicaReport, ServerReport

@@ -12,7 +12,7 @@ from curve_storage.clock import ManualClock
 from curve_storage.errors import FailedPrecondition, Fenced, NoSpace, Unauthenticated, Unavailable
 from curve_storage.mds import leader_term as term
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.topology.metadata_version import KEPT_TERMS, MetadataMark, is_from_lost_history
+from curve_storage.mds.topology.metadata_mark import KEPT_TERMS, MetadataMark, is_from_lost_history
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
 from curve_storage.mds.view.reports import DiskState, ServerReport

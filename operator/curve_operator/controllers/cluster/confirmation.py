@@ -3,6 +3,9 @@
 A kubelet takes up to a minute or two to update the files of a pod's Secrets. Each pod therefore serves a *report* with
 the digests of the files that it has loaded, and with its certificates. A pod has *confirmed* a phase when its report
 matches the present contents of its Secrets.
+
+The pods first trust the new CA, then present certificates that it has signed (the phase SWITCHING), and finally stop
+trusting the old one. Only SWITCHING therefore needs a check of who has signed a pod's certificate.
 """
 
 from __future__ import annotations
@@ -37,8 +40,8 @@ def must_confirm(settings: ClusterSettings, observed: ObservedCluster, pod: Pod)
 def can_report(observed: ObservedCluster, pod: Pod) -> bool:
     """Return whether a pod is running with credentials of this cluster, and serves a report on them.
 
-    The dashboard has no port for the report, and no I/O depends on it. A static pod cannot mount a Secret, so its
-    labels achieve nothing.
+    The dashboard has no port for the report, and no I/O depends on it. A compromised node could create a static pod
+    with Curve's labels. Such a pod cannot mount a Secret, so it does not count and cannot hold up the replacement.
     """
     if pod.metadata.labels.get(names.LABEL_NAME) not in _REPORTING_APPLICATIONS or not named_port(pod, "http"):
         return False

@@ -172,6 +172,7 @@ def _ready_nodes(observed: ObservedCluster) -> set[str]:
 def _data_paths(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, list[tuple[str, str]]]:
     """Return, for each node, the (`disk wipe` option, path) pairs of the cluster's data on it."""
     found: dict[str, list[tuple[str, str]]] = {}
+    # Each component is one kind of daemon. Their order only determines how the paths are listed.
     for role in reversed(COMPONENTS):
         for item in observed.workloads(role.NAME):
             place = host_path(item)

@@ -3,7 +3,8 @@
 These lists are not only for users. Later reconciles learn from them which disks hold the cluster's data, which ID each
 daemon has in the MDS, and when a disk was removed from the spec.
 
-The `layout` has a *slot* for each disk that the spec asks for. A *removed* daemon still exists, but has no slot.
+The `layout` has a *slot* for each disk that the spec asks for. A *removed* daemon still exists, but has no slot. Once
+the cluster has an ID, every listed disk is assumed to hold data, so not every slot may be listed.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from curve_operator.model.settings import ClusterSettings
 def describe_chunkservers(
     settings: ClusterSettings, observed: ObservedCluster, layout: ClusterLayout, plan: Plan, now: datetime
 ) -> list[DiskStatus]:
-    """Return `status.disks`."""
+    """Return `status.disks`. A new disk is listed at once, unless it would count as holding data and not be started."""
     slots: Sequence[Slot] = layout.slots
-    # A cluster that is paused or has an invalid spec starts no chunkserver, so a new disk must not be listed as if it
-    # held data. Before the cluster has an ID that is harmless, because the listed disks then count as merely requested.
-    if observed.cluster_id and (settings.problems or settings.paused):
+    listed_disks_count_as_used = bool(observed.cluster_id)
+    starts_no_daemons = bool(settings.problems) or settings.paused
+    if listed_disks_count_as_used and starts_no_daemons:
         slots = _keep_started(slots, "chunkserver", observed)
     return _describe_all(slots, layout.removed, observed, plan, now)
 
@@ -36,7 +37,10 @@ def describe_chunkservers(
 def describe_metaservers(
     observed: ObservedCluster, layout: ClusterLayout, plan: Plan, now: datetime
 ) -> list[DiskStatus]:
-    """Return `status.metaservers`."""
+    """Return `status.metaservers`. A new metaserver is listed only once it exists.
+
+    Unlike a chunkserver's disk, its place may be the operator's choice, which each reconcile makes anew until then.
+    """
     slots = _keep_started(layout.metaservers, "metaserver", observed)
     return _describe_all(slots, layout.metaservers_removed, observed, plan, now)
 

@@ -104,6 +104,7 @@ def members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
 
 def _certificates(hosts: Sequence[str]) -> list[CertificateRequest]:
     # A member accepts a peer only if a name in the peer's certificate resolves to the peer's address.
+    # `ours=False` omits the fixed name that clients verify in the certificates of Curve's own daemons.
     return [CertificateRequest(etcd.NAME, server_sans(hosts, ours=False)), CertificateRequest(names.ETCD_CLIENT, [])]
 
 

@@ -59,6 +59,7 @@ async def observe(
         list_nodes(kube),
     )
     objects = OwnedObjects(manifests)
+    # New credentials are in Secrets with a new name suffix, which the status shows only later.
     settings = settings.with_newest_suffix(objects.of_kind(Secret))
     # The spec lists the nodes that are compromised. They count as not ready, whatever their kubelets report.
     compromised = settings.credentials.compromised_nodes
@@ -89,9 +90,9 @@ async def observe(
         readiness_errors=mds_errors | service_errors,
         claims=claims,
     )
-    observed = replace(
-        observed, etcd=await etcd.fetch_status(settings, observed, load_or_rebuild(settings, observed).names)
-    )
+    etcd_members = load_or_rebuild(settings, observed).names
+    observed = replace(observed, etcd=await etcd.fetch_status(settings, observed, etcd_members))
+    # The backups can be listed only if there is a backup target, and the MDS and the snapshotclone service are up.
     if settings.snapshotclone.location and view.known and any(map(ready_since, service_pods)):
         cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))
         observed = replace(observed, backups=await fetch_backup_view(cluster))

@@ -54,6 +54,7 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
     requested: list[tuple[str, str]] = []
     if settings is not None:
         layout = place_daemons(settings, observed)
+        # Each component is one kind of daemon. Their order affects only the messages about conflicts.
         requested = [each for component in reversed(COMPONENTS) for each in component.host_paths(settings, layout)]
         # The directories of the initial etcd members count as held too, even if their StatefulSets are gone. That
         # applies only once the cluster has had daemons, because a new one has no data to protect.

@@ -38,19 +38,9 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         # objects created for it.
         finalizers = (*observed.finalizers, names.FINALIZER)
         plan.add(SetFinalizers(finalizers, "deletion must first check for remaining volumes"))
-    # A deletion has three stages. It is blocked while volumes or file systems hold data. Then the empty file systems
-    # are deleted, and `plan_filesystems` returns True until they are gone. Last, the teardown deletes everything else.
-    # In the first two stages the cluster must keep working, so planning continues below.
     if observed.deleting:
-        found = find_deletion_blockers(settings, observed)
-        if found:
-            deletion.plan_blocked(settings, found, plan)
-        elif not deletion.plan_filesystems(settings, observed, now, plan):
-            deletion.plan_teardown(settings, observed, plan)
-            return plan, layout
-        elif settings.confirm_deletion:
-            # The user can confirm a deletion, and the teardown does so itself before it starts. It may therefore have
-            # deleted objects already, which further planning would recreate.
+        must_keep_running = _plan_deletion(settings, observed, now, plan)
+        if not must_keep_running:
             return plan, layout
     settings = replace(
         settings, problems=(*settings.problems, *layout.problems, *_self_hosting_problems(layout, observed))
@@ -115,6 +105,23 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     zone_spread.report_spread(layout, plan)
     plan_etcd_cleanup(settings, observed, context.membership, plan)
     return plan, layout
+
+
+def _plan_deletion(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> bool:
+    """Plan the current stage of a cluster's deletion, and return whether its daemons must still be kept running."""
+    # Stage 1: wait while volumes or file systems hold data. A *confirmed* deletion skips this stage.
+    if blockers := find_deletion_blockers(settings, observed):
+        deletion.plan_blocked(settings, blockers, plan)
+        return True
+    # Stage 2: delete the empty file systems, which needs a working cluster.
+    has_filesystems_left = deletion.plan_filesystems(settings, observed, now, plan)
+    if has_filesystems_left:
+        # Stage 3 begins by confirming the deletion, if the user has not. So once it is confirmed, an earlier reconcile
+        # may have been in stage 3 and deleted objects, which must not be created again.
+        return not settings.confirm_deletion
+    # Stage 3: delete everything else.
+    deletion.plan_teardown(settings, observed, plan)
+    return False
 
 
 def _self_hosting_problems(layout: ClusterLayout, observed: ObservedCluster) -> list[str]:

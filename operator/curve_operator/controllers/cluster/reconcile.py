@@ -82,6 +82,8 @@ class ClusterReconciler:
             return REQUEUE_IDLE
         mds = self._connections.setdefault(f"{resource.namespace}/{resource.name}", MdsConnection())
         observed = await observe(self.kube, mds, settings, resource)
+        # The Secrets get a new name suffix when their keys are replaced. The status, from which `settings` has the
+        # suffix, shows that only later, so take it from the Secrets that exist.
         settings = settings.with_newest_suffix(observed.objects.of_kind(Secret))
         # `taken` has a message for each (node, path) that this spec requests but that belongs to another cluster.
         taken = await observe_path_conflicts(self.kube, settings, observed, self.namespaces)

@@ -82,9 +82,10 @@ def plan_replacement(context: PlanContext, plan: Plan) -> None:
     elif remedy := _find_etcd_remedy(context):
         _report_waiting(plan, phase, remedy)
     elif phase is Phase.ISOLATING:
+        # No exposure was found above, so the isolation is complete.
         plan.add(RenameSecrets("replacing the credentials: an intruder may be watching the Secrets"))
         _report_waiting(plan, phase, "the Secrets to be copied to new names")
-    elif unfinished := renaming.plan_removal(settings, observed, plan) or _find_unconfirmed(context, plan, phase):
+    elif unfinished := _plan_end_of_phase(context, plan, phase):
         _report_waiting(plan, phase, unfinished)
     else:
         reason = f"replacing the credentials: the phase {phase.value} has ended"
@@ -163,6 +164,13 @@ def _find_etcd_remedy(context: PlanContext) -> str:
         f"etcd to be recreated, because it has no quorum without {names.abbreviate(lost)} on the compromised nodes: "
         f"{step}, and restore a metadata backup from before the intrusion"
     )
+
+
+def _plan_end_of_phase(context: PlanContext, plan: Plan, phase: Phase) -> str:
+    """Plan the deletion of any Secrets with old names, and return what the phase must still wait for, or ""."""
+    if old_names_remain := renaming.plan_removal(context.settings, context.observed, plan):
+        return old_names_remain
+    return _find_unconfirmed(context, plan, phase)
 
 
 def _find_unconfirmed(context: PlanContext, plan: Plan, phase: Phase) -> str:

@@ -5,6 +5,10 @@ Each other Secret has a certificate with its private key, and the *trust bundle*
 
 A *rotation* is the routine renewal of old keys. A *replacement* exchanges all keys after a leak, in phases. Each key
 Secret records its phase in an annotation, which is written together with the keys.
+
+An intruder's open watch on a Secret would receive the new keys too. A replacement therefore first copies the Secrets to
+names with an unpredictable *suffix*, such as `curve-keyring-1-3f09c1d2e4b5a697`. The newest suffix that exists is the
+current one, and Secrets with any other are *superseded*. Only the *trust Secret*, which has no key, keeps its name.
 """
 
 from __future__ import annotations
@@ -62,16 +66,19 @@ class SecretWriter:
             case RenameSecrets():
                 await self._rename_all()
             case CopySecrets(sources=sources):
+                # This completes an interrupted `_rename_all`.
                 for name in sources:
                     await self._copy(name, self.settings.secret_suffix, self._stored_progress(name))
 
     async def _store_authority(self, action: StoreAuthority) -> None:
+        """Write the CA that the plan has rotated, or generate one if the Secret is missing or unreadable."""
         if action.authority is not None:
             await self._write_authority(action.secret, action.authority, self._stored_progress(action.secret))
             return
-        # The new CA still trusts the lost ones, which a replacement must remove too.
-        # Without its record, the replacement begins again.
-        authority = tls.new_authority(self._authority_name(action.secret), self.now, action.retired)
+        # If a CA was lost, the daemons still have certificates from it, so the new trust bundle includes it.
+        lost_cas = action.retired
+        authority = tls.new_authority(self._authority_name(action.secret), self.now, lost_cas)
+        # A replacement must remove that trust too. Storing no progress makes it begin again.
         await self._write_authority(action.secret, authority, progress={})
 
     async def _issue_certificate(self, action: IssueCertificate) -> None:
@@ -89,6 +96,7 @@ class SecretWriter:
         await self._write(action.secret, action.component, values, {})
 
     async def _store_keyring(self, action: StoreKeyring) -> None:
+        """Rotate the stored keyring, which is `action.document`, or generate the first one."""
         if action.document:
             stored = keyring.parse(action.document, action.history, self.now)
             ring, _ = keyring.rotate(stored, self.now, secrets.token_bytes)
@@ -128,7 +136,8 @@ class SecretWriter:
         suffix = next_suffix(settings.secret_suffix, secrets.token_bytes)
         stored = self.observed.objects.of_kind(Secret)
         if not stored:
-            # A new cluster has nothing to copy, so its first Secret establishes the suffix.
+            # A new cluster may succeed a deleted one whose names are still watched. It has nothing to copy, so its
+            # first Secret establishes the suffix.
             ring = keyring.generate(self.now, secrets.token_bytes)
             await self._write_keyring(with_suffix(settings.keyring_secret, suffix), ring, progress={})
             return

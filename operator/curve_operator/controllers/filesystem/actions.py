@@ -35,7 +35,10 @@ class SetOptions:
 
 @dataclass(frozen=True)
 class AddStore:
-    """Add an object store to the file system, or update its options. `cold_after` is in seconds, or 0."""
+    """Add an object store to the file system, or update its options.
+
+    If `cold_after` is not 0, this is the *cold* store, which receives only files unchanged for that many seconds.
+    """
 
     name: str
     location: str
@@ -74,7 +77,10 @@ class AddPartitions:
 
 @dataclass(frozen=True)
 class DeleteFilesystem:
-    """Delete the file system. If `force` is set, its mounts are released first."""
+    """Delete the file system. If `force` is set, its mounts are released first.
+
+    Its objects are deleted too, except in the stores whose IDs are in `leave_stores`, or in all with `leave_objects`.
+    """
 
     name: str
     leave_objects: bool
@@ -136,6 +142,7 @@ class FilesystemPlan(Plan):
     Attributes:
         calls: Executed in order after the actions. A failure skips the remaining calls, unless the failed call only
             extends a volume, or adds or drains a store.
+        notes: Remarks for the resource's status, such as why a setting has no effect.
     """
 
     calls: list[Call] = field(default_factory=list)

@@ -139,11 +139,15 @@ def _plan_volumes(
 def _list_volume_stores(desired: FilesystemSettings, record: FilesystemRecord) -> list[_VolumeStore]:
     """Return the stores of the table that this resource provides, in the order of their numbers."""
     table = record.stores
+    # For the example above, this is [0, None, 1]. A store that this resource does not provide has no number.
     numbers_by_id = [desired.store_number(location) for location in table.locations(record.store)]
-    phases = {
+    phase_by_number = {
         number: entry.phase for number, entry in zip(numbers_by_id, table.entries, strict=True) if number is not None
     }
-    return [_VolumeStore(numbers_by_id.index(number), number, phases[number]) for number in sorted(phases)]
+    return [
+        _VolumeStore(id=numbers_by_id.index(number), number=number, phase=phase_by_number[number])
+        for number in sorted(phase_by_number)
+    ]
 
 
 def _may_hold_other_data(observed: ObservedFilesystem, number: int) -> bool:

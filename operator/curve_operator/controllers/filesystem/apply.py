@@ -145,6 +145,7 @@ async def _call(cluster: Cluster, call: Call) -> None:
         case AddPartitions():
             await partitions.grow(cluster, call.name, call.count)
         case SetLimits():
+            # This sets the limits, and returns the usage, which is not needed here.
             await lifecycle.usage(cluster, call.name, SetQuota(call.max_bytes, call.max_files))
         case SetOptions():
             await lifecycle.set_store_options(cluster, call.name, call.options)

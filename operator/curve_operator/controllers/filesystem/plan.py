@@ -142,18 +142,25 @@ def _plan_store(
 
 
 def _partition_count(desired: FilesystemSettings, observed: ObservedFilesystem) -> int:
-    """Return the desired number of metadata partitions. By default, each metaserver can lead one."""
-    servers = observed.cluster.metaserver if observed.cluster else None
-    default = min(servers.count, servers.copysets or _meta_copysets(observed), MAX_PARTITIONS) if servers else 1
-    return desired.spec.metadata_partitions or default
+    """Return the desired number of metadata partitions. By default, each can have a leader of its own.
+
+    That takes a metaserver and a copyset for each. A partition never leaves its copyset, so if there were more
+    partitions than copysets, some would share a leader for ever.
+    """
+    if desired.spec.metadata_partitions:
+        return desired.spec.metadata_partitions
+    metaservers = observed.cluster.metaserver if observed.cluster else None
+    if not metaservers:
+        return 1
+    # Unless the cluster's spec fixes the number of copysets, the pool gets more as metaservers are added.
+    copysets = metaservers.copysets or _meta_copysets(observed)
+    return min(metaservers.count, copysets, MAX_PARTITIONS)
 
 
 def _meta_copysets(observed: ObservedFilesystem) -> int:
     """Return the number of copysets that the metaservers' pool has grown to.
 
-    The pool gets more copysets as metaservers are added, and each copyset has one leader. A partition never leaves its
-    copyset, so if there were more partitions than copysets, some would share a leader for ever. _DEFAULT_COPYSETS
-    applies while the status does not list the pool yet.
+    Such a pool begins with at least _DEFAULT_COPYSETS, even if the status does not show them yet.
     """
     counts = [pool.copysets for pool in observed.cluster_status.pools if pool.name == names.META_POOL]
     return max([_DEFAULT_COPYSETS, *counts])

@@ -30,6 +30,7 @@ def build_status(
     """
     before = observed.status
     generation = observed.resource.metadata.generation
+    # `reported` is what the cluster has answered, and `record` is the MDS's record of this file system.
     reported = observed.reported
     record = observed.own_record(desired.store)
     created = record if record is not None and record.state == "ready" else None
@@ -65,12 +66,7 @@ def build_status(
         ConditionUpdate("Reconciled", not errors, "ActionFailed" if errors else "Succeeded", "; ".join(errors)),
         ConditionUpdate("Ready", ready, "Serving" if ready else "NotServing", message),
     ]
-    unknown = observed.cluster_resource is not None and (reported.error or reported.usage_error)
-    # `in_use` describes what a deletion would lose. The cluster's reconcile reads it from this status.
-    in_use = ""
-    if observed.cluster_resource is not None:
-        # A file system that cannot be examined stays in use, so that its cluster's deletion remains blocked.
-        in_use = "; ".join(find_users(desired, observed)) or (before.in_use if unknown else "")
+    in_use = _describe_use(desired, observed)
     changes: dict[str, object] = {
         "observed_generation": generation,
         "phase": phase,
@@ -84,6 +80,18 @@ def build_status(
     if created:
         changes |= _describe_created(created, observed)
     return before.model_copy(update=changes)
+
+
+def _describe_use(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
+    """Return what a deletion would lose, or "". The cluster's reconcile reads it from the status."""
+    if observed.cluster_resource is None:
+        return ""
+    if users := "; ".join(find_users(desired, observed)):
+        return users
+    # A file system that cannot be examined stays in use, so that its cluster's deletion remains blocked.
+    if observed.reported.error or observed.reported.usage_error:
+        return observed.status.in_use
+    return ""
 
 
 def _describe_created(record: FilesystemRecord, observed: ObservedFilesystem) -> dict[str, object]:

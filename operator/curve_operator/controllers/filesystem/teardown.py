@@ -10,7 +10,8 @@ Each reconcile plans the first of these steps that is unfinished:
 If the cluster cannot be reached, steps 1 and 3 are skipped, and the condition DataRemoved says what remains.
 
 `desired.confirmed` means that an administrator has accepted the loss of data. `observed.reported` is what the cluster
-has answered, and `observed.volume` is the volume of the first store.
+has answered. `observed.volume` is the volume of the first store, or None if the cluster has not reported it or it is
+not this file system's.
 """
 
 from __future__ import annotations
@@ -62,16 +63,20 @@ def _is_mds_worth_waiting_for(observed: ObservedFilesystem, now: datetime) -> bo
 def _plan_filesystems(desired: FilesystemSettings, observed: ObservedFilesystem, plan: FilesystemPlan) -> bool:
     """Plan the deletion of this file system and of others that were created in its stores. Return whether any is left.
 
-    One that merely uses such a store in addition to its own stays. An administrator has confirmed the loss of its data.
+    Other file systems can depend on these stores in two ways. Both block a deletion until it is confirmed:
+
+    - One that was created in such a store is deleted too.
+    - One that was given such a store in addition to its own stays, and loses the data that it has there.
     """
     record = observed.own_record(desired.store)
+    created_in_own_stores = observed.reported.sharing
     # Label the volume first. Without the label, the next reconcile would take a volume whose file system is gone for
     # lost data, and block the deletion.
     if record and observed.volume and observed.volume.data != DELETED:
         plan.calls.append(
             LabelVolume(desired.name, observed.volume.id, DELETED, "the file system is about to be deleted")
         )
-    to_delete = [*observed.reported.sharing, *([record] if record else [])]
+    to_delete = [*created_in_own_stores, *([record] if record else [])]
     for each in to_delete:
         plan.calls.append(_make_deletion(desired, each))
     if to_delete:
@@ -85,11 +90,7 @@ def _make_deletion(desired: FilesystemSettings, record: FilesystemRecord) -> Del
     That normally deletes its data objects one by one. This is needless in a store on one of this resource's volumes,
     which are deleted whole. It could also hang there, if the object servers are not running.
     """
-    stores_on_volumes = tuple(
-        store_id
-        for store_id, url in record.locations.items()
-        if desired.spec.s3 is None and desired.store_number(url) is not None
-    )
+    stores_on_volumes = tuple(store_id for store_id, url in record.locations.items() if _is_on_own_volume(desired, url))
     # An unfinished creation may never have reached its store.
     skips_all_stores = len(stores_on_volumes) == len(record.locations) or record.state == "creating"
     return DeleteFilesystem(
@@ -99,6 +100,11 @@ def _make_deletion(desired: FilesystemSettings, record: FilesystemRecord) -> Del
         force=desired.confirmed,
         reason="the CurveFilesystem is being deleted",
     )
+
+
+def _is_on_own_volume(desired: FilesystemSettings, url: str) -> bool:
+    """Return whether one of this resource's object servers provides the store at `url`."""
+    return desired.spec.s3 is None and desired.store_number(url) is not None
 
 
 def _describe_remains(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
@@ -146,6 +152,7 @@ def _plan_first_volume(
     desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
 ) -> bool:
     """Plan the deletion of the first store's volume, and return whether the teardown must wait for that."""
+    # The volume has been deleted, there never was one, or the cluster was not reached.
     if observed.volume is None:
         return False
     if _may_hold_other_data(desired, observed):

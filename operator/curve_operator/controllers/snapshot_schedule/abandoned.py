@@ -8,10 +8,13 @@ cases, and expires when that has lasted for its schedule's `keepDeletedDays`:
 - The VolumeSnapshot was deleted, as with its namespace, and the policy Retain has kept the content. Expiry deletes the
   content and the data, if the snapshot's VolumeSnapshotClass allows that with `delete_expired`.
 
-The class can also set `minimum_days`, the age before which a ready snapshot never expires.
+A sweep keeps two annotations on each content, because they must outlast the schedule and the VolumeSnapshot:
 
-A sweep keeps two annotations on each content. `content.abandoned` counts the days. `content.keep` is a copy of
-`keepDeletedDays` that outlasts the schedule: a number, "" for the default, or FOREVER.
+    content.keep        A copy of `keepDeletedDays`: a number, "" for the default, or FOREVER.
+    content.abandoned   "DAYS/TIME": for how many days it has been abandoned, and when the last one was counted.
+
+For example, a schedule has `keepDeletedDays: 7`, and a sweep records "7". Then the namespace is deleted, with the
+schedule and the VolumeSnapshot. The next sweep records "0/TIME", later ones count up, and at 7 the content expires.
 """
 
 from __future__ import annotations
@@ -50,9 +53,8 @@ None means that the schedule is suspended or that its classes are unknown. All i
 class Observed:
     """The VolumeSnapshots, schedules and bound volumes of all namespaces, for finding abandoned snapshots.
 
-    A snapshot is abandoned if a schedule has created it but none manages it any more. This state is read before the
-    VolumeSnapshotContents, so a snapshot that is taken in between looks abandoned once. That is harmless, because only
-    whole days count towards its expiry.
+    This is read before the contents, so a snapshot that is taken in between looks abandoned once. That is harmless,
+    because only whole days count towards its expiry.
 
     Attributes:
         schedule_names: For the UID of every VolumeSnapshot, the schedule that its label names, or "" without a label.
@@ -63,6 +65,14 @@ class Observed:
     schedule_names: Mapping[str, str]
     keep_days: Mapping[tuple[str, str], int]
     bound: Collection[str]
+
+    def has_volume_snapshot(self, content: Content) -> bool:
+        # `content.uid` is the UID of the content's VolumeSnapshot.
+        return content.uid in self.schedule_names
+
+    def has_claim(self, content: Content) -> bool:
+        """Return whether the PVC of which the snapshot was taken still exists."""
+        return content.volume_handle in self.bound
 
 
 class Selection:
@@ -98,10 +108,16 @@ class Selection:
         self.class_names.add(content.class_name)
         if _DAYS.fullmatch(content.keep) and int(content.keep) > self.longest.get(content.series, 0):
             self.longest[content.series] = int(content.keep)
-        # The common case needs no examination: the VolumeSnapshot and its PVC exist, and the annotations are right.
-        is_in_use = content.uid in self.observed.schedule_names and content.volume_handle in self.observed.bound
-        if is_in_use and not content.abandoned and content.keep == _choose_keep(self.observed, content):
-            return
+        if self._needs_examination(content):
+            self._sample(content)
+
+    def _needs_examination(self, content: Content) -> bool:
+        """Return False in the common case: the VolumeSnapshot and its PVC exist, and the annotations are right."""
+        if not self.observed.has_volume_snapshot(content) or not self.observed.has_claim(content):
+            return True
+        return bool(content.abandoned) or content.keep != _choose_keep(self.observed, content)
+
+    def _sample(self, content: Content) -> None:
         self._candidates += 1
         if len(self.contents) < MAX_EXAMINED:
             self.contents.append(content)
@@ -135,35 +151,46 @@ def plan_sweep(
         keep = _choose_keep(selection.observed, content)
         keep_days = _parse_keep(keep)
         # An empty value removes the annotation, so the count starts again if the snapshot is abandoned later.
-        abandoned = ""
+        count = ""
         if keep_days is not None and _is_abandoned(selection, classes, managed, content):
             days, counted_at = _count_days(content.abandoned, ages)
-            abandoned = f"{days}/{counted_at}"
+            count = f"{days}/{counted_at}"
+            # The VolumeSnapshotClass sets this as the age before which a ready snapshot never expires.
             minimum_days = classes[content.class_name].minimum_days
-            # A schedule records a raised `keepDeletedDays` at once, but only on the newest snapshot of each PVC. The
-            # highest value in the series therefore applies to all, in case the schedule is gone before a sweep.
-            limit = max(keep_days, selection.longest.get(content.series, 0), minimum_days)
-            if days >= limit or _is_expiry_confirmed(content, minimum_days, ages):
+            is_due = days >= max(minimum_days, _find_days_to_keep(selection, content, keep_days))
+            if is_due or _is_expired_by_schedule(content, minimum_days, ages):
                 result.expired.append(content)
         if keep != content.keep:
             result.annotate.setdefault(content.name, {})[ANNOTATION_KEEP] = keep or None
-        if abandoned != content.abandoned:
-            result.annotate.setdefault(content.name, {})[ANNOTATION_ABANDONED] = abandoned or None
+        if count != content.abandoned:
+            result.annotate.setdefault(content.name, {})[ANNOTATION_ABANDONED] = count or None
     return result
 
 
-def _is_expiry_confirmed(content: Content, minimum_days: int, ages: Ages) -> bool:
-    """Return whether a schedule has expired a snapshot and its content agrees, so that it can be deleted at once.
+def _find_days_to_keep(selection: Selection, content: Content, own_days: int) -> int:
+    """Return the highest `keepDeletedDays` that is recorded on a snapshot or on another one of its series.
 
-    A schedule that deletes a VolumeSnapshot records on the content whether that was "ready" or had "failed". It decides
-    from objects that a tenant can influence, so the content is checked too.
+    A schedule records a raised value at once only on the newest snapshot of each PVC, and may be deleted before a sweep
+    has copied it to the others.
+    """
+    return max(own_days, selection.longest.get(content.series, 0))
+
+
+def _is_expired_by_schedule(content: Content, minimum_days: int, ages: Ages) -> bool:
+    """Return whether the schedule itself has deleted the VolumeSnapshot, so that the content need not wait any days.
+
+    The schedule then records in `state_at_expiry` whether the snapshot was "ready" or had "failed". It decides from
+    objects that a tenant can influence, so this is checked against the content, which a tenant cannot change.
     """
     if not content.state_at_expiry:
         return False
+    # The snapshot has never completed, so there is no data to protect.
     if not content.ready:
         return True
-    # A complete snapshot is not deleted as a failed one. It has completed since, or a tenant has provoked the error.
-    return content.state_at_expiry == "ready" and ages.has_reached(content.created, minimum_days)
+    # It was deleted as a failed one, but has completed since, or a tenant has provoked the error.
+    if content.state_at_expiry != "ready":
+        return False
+    return ages.has_reached(content.created, minimum_days)
 
 
 def _parse_keep(keep: str) -> int | None:
@@ -175,17 +202,18 @@ def _parse_keep(keep: str) -> int | None:
 
 def _choose_keep(observed: Observed, content: Content) -> str:
     """Return the value that `ANNOTATION_KEEP` should have."""
-    if content.uid in observed.schedule_names:
+    if observed.has_volume_snapshot(content):
         schedule = observed.schedule_names[content.uid]
         # A tenant keeps a snapshot by removing the schedule's label.
         if not schedule:
             return FOREVER
         if (days := observed.keep_days.get((content.namespace, schedule))) is not None:
             return "" if days == DEFAULT_KEEP_DELETED_DAYS else str(days)
-    # The VolumeSnapshot or its schedule is gone, so the recorded value stays. But a schedule expires only what has its
-    # label, so FOREVER is outdated on a snapshot that it has expired.
+    # A schedule sets `state_at_expiry` when it deletes a snapshot that has its label. So the label was put back after
+    # FOREVER was recorded.
     if content.keep == FOREVER and content.state_at_expiry:
         return ""
+    # The VolumeSnapshot or its schedule is gone, so the recorded value stays.
     return content.keep
 
 
@@ -194,21 +222,26 @@ def _is_abandoned(
 ) -> bool:
     """Return whether no schedule manages a snapshot any more, and its class allows it to expire."""
     observed = selection.observed
-    # The class is missing or invalid, so its rules are unknown, or another content still uses the snapshot.
-    if content.class_name not in classes or content.snapshot_handle in selection.imported:
+    # The class is missing or invalid, so its rules are unknown.
+    if content.class_name not in classes:
         return False
-    # The VolumeSnapshot is gone, so expiry would delete data that the policy Retain has kept. Only a class with
-    # `delete_expired` permits that.
-    if content.uid not in observed.schedule_names:
+    # Another content still uses the data.
+    if content.snapshot_handle in selection.imported:
+        return False
+    # Expiry would delete data that the policy Retain has kept, which needs the permission of the class.
+    if not observed.has_volume_snapshot(content):
         return classes[content.class_name].delete_expired
-    # The VolumeSnapshot exists. Expiry would delete only that and leave the data to the policy, which needs no
-    # permission. It is abandoned if its PVC is gone, and its schedule is gone too or now uses other classes.
-    managed_classes = managed.get((content.namespace, observed.schedule_names[content.uid]), ())
-    return (
-        managed_classes is not None
-        and content.class_name not in managed_classes
-        and content.volume_handle not in observed.bound
-    )
+    # Expiry would delete only the VolumeSnapshot and leave the data to the policy, which needs no permission.
+    return not observed.has_claim(content) and not _is_managed(observed, managed, content)
+
+
+def _is_managed(observed: Observed, managed: Managed, content: Content) -> bool:
+    """Return whether the schedule of an existing VolumeSnapshot still exists, and may still use its class."""
+    schedule = (content.namespace, observed.schedule_names[content.uid])
+    if schedule not in managed:
+        return False
+    class_names = managed[schedule]
+    return class_names is None or content.class_name in class_names
 
 
 def _count_days(recorded: str, ages: Ages) -> tuple[int, str]:
@@ -220,4 +253,6 @@ def _count_days(recorded: str, ages: Ages) -> tuple[int, str]:
     days, _, time = recorded.partition("/")
     if not _DAYS.fullmatch(days) or ages.is_future(time):
         return 0, timestamp(ages.now)
-    return (int(days) + 1, timestamp(ages.now)) if ages.has_reached(time, 1) else (int(days), time)
+    if ages.has_reached(time, 1):
+        return int(days) + 1, timestamp(ages.now)
+    return int(days), time

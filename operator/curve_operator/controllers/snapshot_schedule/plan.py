@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any
 
 from curve_kube import selectors
 from curve_kube.objects.custom import CurveSnapshotSchedule
@@ -65,49 +64,65 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     status = read_status(ScheduleStatus, resource.status)
     # These are the latest scheduled time up to now, and the one after it.
     due, following = runs_around(spec.schedule, spec.time_zone, now)
-    changes: dict[str, Any] = {"claims": len(observed.claims), "snapshots": sum(s.ready for s in observed.snapshots)}
+    counts = {"claims": len(observed.claims), "snapshots": sum(each.ready for each in observed.snapshots)}
+    status = status.model_copy(update=counts)
     if spec.suspend:
-        changes.update(phase="Suspended", message="spec.suspend is true", next_schedule_time=None)
-        return SchedulePlan(status.model_copy(update=changes))
+        suspended = {"phase": "Suspended", "message": "spec.suspend is true", "next_schedule_time": None}
+        return SchedulePlan(status.model_copy(update=suspended))
 
     # No age counts from before the last jump of the clock, so a jump makes nothing expire early.
     last_jump = timestamp(now) if _has_clock_jumped(status, now) else status.ages_restart_time or ""
     ages = Ages(now, restarted=last_jump)
     histories = _group_histories(observed, ages)
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
-    # A PVC whose newest snapshot is still in progress is skipped by a run.
+
+    status, create = _plan_run(resource, status, observed, newest, due=due, ages=ages)
+    delete, note = _apply_minimum_age(_find_expired(spec, observed, histories, ages), observed, ages)
+    problems = [*_find_problems(spec, observed, newest, status.last_schedule_time)]
+    summary = {
+        "phase": "Failing" if problems else "Active",
+        "message": "; ".join(problems[:3]) or note,
+        "next_schedule_time": timestamp(following),
+        "ages_restart_time": last_jump or None,
+        "deleted_claims": sum(volume not in observed.bound for volume in histories),
+    }
+    return SchedulePlan(status.model_copy(update=summary), create, delete, _plan_marks(observed, histories, ages))
+
+
+def _plan_run(
+    resource: CurveSnapshotSchedule,
+    status: ScheduleStatus,
+    observed: Observed,
+    newest: Sequence[ScheduledSnapshot],
+    *,
+    due: datetime,
+    ages: Ages,
+) -> tuple[ScheduleStatus, list[Manifest]]:
+    """Start a scheduled run, or else a requested one, or else record that the last run has succeeded.
+
+    `newest` has the newest VolumeSnapshot of each selected PVC. Return the status and the VolumeSnapshots to create.
+    """
+    last_run = status.last_schedule_time
     busy = {each.volume for each in newest if not each.ready and not each.error}
 
-    run_time = status.last_schedule_time
-    previous = run_time or resource.metadata.creation_timestamp
-    # A previous run in the future means that the clock has jumped back, and must not hold up the schedule.
-    is_run_due = timestamp(due) > previous or ages.is_future(previous)
-    # A user requests a run by changing an annotation.
-    request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
-    started = None
-    if is_run_due:
-        started = runs.start_scheduled_run(resource, observed, busy=busy, due=due)
-    # A requested run must cover every PVC, so it waits until none is busy.
-    elif request and request != status.started_request and not busy:
-        started = runs.start_requested_run(resource, observed, request=request, previous_run=run_time, now=now)
-        changes.update(started_request=request)
-    # The latest run has succeeded once every selected PVC has a ready snapshot from it.
-    elif observed.claims and sum(each.ready and each.run == run_time for each in newest) == len(observed.claims):
-        changes.update(last_successful_time=run_time, completed_request=status.started_request)
-    if started:
-        run_time = started.time
+    # A scheduled run skips the busy PVCs. A previous run in the future means that the clock has jumped back, and must
+    # not hold up the schedule.
+    previous = last_run or resource.metadata.creation_timestamp
+    if timestamp(due) > previous or ages.is_future(previous):
+        run = runs.start_scheduled_run(resource, observed, busy=busy, due=due)
+        return status.model_copy(update={"last_schedule_time": run.time}), run.create
 
-    problems = [*_find_problems(spec, observed, newest, run_time)]
-    delete, mark, note = _plan_expiry(spec, observed, histories, ages)
-    changes.update(
-        phase="Failing" if problems else "Active",
-        message="; ".join(problems[:3]) or note,
-        last_schedule_time=run_time,
-        next_schedule_time=timestamp(following),
-        ages_restart_time=last_jump or None,
-        deleted_claims=sum(volume not in observed.bound for volume in histories),
-    )
-    return SchedulePlan(status.model_copy(update=changes), started.create if started else [], delete, mark)
+    # A user requests a run by changing an annotation. That run must cover every PVC, so it waits until none is busy.
+    request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
+    if request and request != status.started_request and not busy:
+        run = runs.start_requested_run(resource, observed, request=request, previous_run=last_run, now=ages.now)
+        return status.model_copy(update={"last_schedule_time": run.time, "started_request": request}), run.create
+
+    # The last run has succeeded once every selected PVC has a ready snapshot from it.
+    if observed.claims and sum(each.ready and each.run == last_run for each in newest) == len(observed.claims):
+        succeeded = {"last_successful_time": last_run, "completed_request": status.started_request}
+        return status.model_copy(update=succeeded), []
+    return status, []
 
 
 def _group_histories(observed: Observed, ages: Ages) -> Histories:
@@ -159,28 +174,40 @@ def _keep(spec: ScheduleSpec, observed: Observed, claim: Claim) -> int:
     return min(spec.keep, MAX_LOCAL_KEEP) if claim.block and observed.classes[claim.class_name].local else spec.keep
 
 
-def _plan_expiry(
-    spec: ScheduleSpec, observed: Observed, histories: Histories, ages: Ages
-) -> tuple[list[str], dict[str, str | None], str]:
-    """Return the expired VolumeSnapshots, the changes to marks (see `SchedulePlan`), and a note on those too young."""
-    expired: list[ScheduledSnapshot] = []
+def _gone_since(history: Sequence[ScheduledSnapshot], ages: Ages) -> str | None:
+    """Return when the PVC of a history was marked as gone, or None if it has no mark or one from a wrong clock."""
+    marked = max(each.volume_deleted for each in history)
+    return marked if marked and not ages.is_future(marked) else None
+
+
+def _plan_marks(observed: Observed, histories: Histories, ages: Ages) -> dict[str, str | None]:
+    """Mark the newest snapshot of each PVC that is newly gone, and remove outdated marks. See `SchedulePlan.mark`."""
     mark: dict[str, str | None] = {}
-    keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
-    # When a PVC is gone, its newest snapshot is marked with the time. `keepDeletedDays` later, all of them expire.
     for volume, history in histories.items():
-        # The surplus is what exceeds the number of snapshots to keep.
-        surplus = retention.find_surplus(history, keep.get(volume, spec.keep))
-        deleted = max(each.volume_deleted for each in history)
-        # The PVC exists, so any mark is outdated.
-        if volume in observed.bound:
-            mark.update({each.name: None for each in history if each.volume_deleted})
-        # The PVC is gone, and there is no mark yet, or only one from a wrong clock.
-        elif not deleted or ages.is_future(deleted):
-            mark.update({each.name: None for each in history if each.volume_deleted})
+        is_gone = volume not in observed.bound
+        if is_gone and _gone_since(history, ages):
+            continue
+        mark.update({each.name: None for each in history if each.volume_deleted})
+        if is_gone:
             mark[history[-1].name] = timestamp(ages.now)
-        elif ages.has_reached(deleted, spec.keep_deleted_days):
-            surplus = [*history]
-        expired += surplus
+    return mark
+
+
+def _find_expired(spec: ScheduleSpec, observed: Observed, histories: Histories, ages: Ages) -> list[ScheduledSnapshot]:
+    """Return the snapshots beyond the number to keep, and all of a PVC that has been gone for `keepDeletedDays`."""
+    expired: list[ScheduledSnapshot] = []
+    keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
+    for volume, history in histories.items():
+        gone_since = None if volume in observed.bound else _gone_since(history, ages)
+        if gone_since and ages.has_reached(gone_since, spec.keep_deleted_days):
+            expired += history
+        else:
+            expired += retention.find_surplus(history, keep.get(volume, spec.keep))
+    return expired
+
+
+def _apply_minimum_age(expired: Sequence[ScheduledSnapshot], observed: Observed, ages: Ages) -> tuple[list[str], str]:
+    """Return the names of the expired snapshots that may be deleted, and a note on those that are too young."""
     # Whatever the spec says, a ready snapshot stays until it has the minimum age that the administrator has set.
     minimum = {each.name: observed.classes[each.class_name].minimum_days for each in expired if each.ready}
     young = {each.name for each in expired if each.ready and not ages.is_old_enough(each, minimum[each.name])}
@@ -190,4 +217,4 @@ def _plan_expiry(
             f"{len(young)} more VolumeSnapshots are kept than the spec asks for, because their class has a minimum "
             f"age of {max(minimum[name] for name in young)} days"
         )
-    return [each.name for each in expired if each.name not in young], mark, note
+    return [each.name for each in expired if each.name not in young], note

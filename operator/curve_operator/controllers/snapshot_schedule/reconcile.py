@@ -216,7 +216,8 @@ async def _expire(kube: KubeClient, namespace: str, snapshot: retention.Schedule
     await kube.delete(VolumeSnapshot, snapshot.name, namespace)
     EXPIRED_SNAPSHOTS.inc()
     log.info("deleted an expired VolumeSnapshot", snapshot=f"{namespace}/{snapshot.name}")
-    # The label comes last, so it never has to be taken back. After a crash here, the backup expires as abandoned.
+    # The label lets the sweep delete the content without waiting for `keepDeletedDays`. It is set after the deletion,
+    # so it never has to be taken back. After a crash here, the content merely stays for those days.
     if observed.classes[snapshot.class_name].delete_expired:
         state = "ready" if snapshot.ready else "failed"
         await patch_content(kube, snapshot.content, labels={contents.LABEL_EXPIRED: state})

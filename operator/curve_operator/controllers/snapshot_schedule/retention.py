@@ -72,7 +72,11 @@ class Ages:
 
     def has_reached(self, time: str, days: int) -> bool:
         """Return whether at least `days` have passed since a time."""
-        return not days or max(time, self.restarted) <= timestamp(self.now - timedelta(days=days))
+        if not days:
+            # No minimum age is required, so even a time in the future passes.
+            return True
+        counted_from = max(time, self.restarted)
+        return counted_from <= timestamp(self.now - timedelta(days=days))
 
     def sort_key(self, snapshot: ScheduledSnapshot) -> tuple[str, ScheduledSnapshot]:
         """Return the key that sorts a volume's snapshots by their scheduled time, oldest first.

@@ -3,6 +3,9 @@
 A snapshot consists of a VolumeSnapshot in a tenant's namespace, and a cluster-wide VolumeSnapshotContent (a *content*),
 which stands for the data. With the policy Retain, a content outlives its VolumeSnapshot. A *sweep* is one pass over all
 contents. `abandoned` decides which to annotate and which to delete, and this module reads and writes.
+
+A schedule's `keepDeletedDays` says how long its abandoned snapshots are kept. The schedule and the sweep both copy it
+into an annotation of each content, so that it still applies after the schedule has been deleted.
 """
 
 from __future__ import annotations
@@ -74,7 +77,8 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     bound = {each.handle for each in (await list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(schedule_names=schedule_names, keep_days=keep_days, bound=bound)
     selection = await _select_contents(kube, observed)
-    # A schedule may have recorded a higher keepDeletedDays during that long list, which must not be overwritten.
+    # That list can take long. If keepDeletedDays was raised meanwhile, the old value would overwrite the new one in the
+    # annotations, so read the specs again.
     specs = await _list_specs(kube)
     selection.observed = replace(observed, keep_days=_get_keep_days(specs))
     classes = await _read_classes(kube, selection.class_names)

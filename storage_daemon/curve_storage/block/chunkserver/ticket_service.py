@@ -42,7 +42,13 @@ _refused: Final = metrics.counter(
 
 
 class _Read:
-    """An authorized read of `length` bytes from the start of the whole blocks in `meta`, with its two margins."""
+    """An authorized read.
+
+    Attributes:
+        meta: The whole blocks to read from the chunk. The reply has their first `length` bytes.
+        before: The length in bytes of the margin before those blocks.
+        after: The length in bytes of the margin after them.
+    """
 
     def __init__(self, ticket: Ticket, offset: int, length: int, before: int, after: int) -> None:
         self.started = perf_counter()
@@ -140,7 +146,8 @@ class TicketService:
         checksums = _margin_checksums(copyset, read) if read.before or read.after else _NO_CHECKSUMS
         # The rest of the last block is not part of the ticket's range.
         request.reply(checksums, data if len(data) == read.length else memoryview(data)[: read.length], flush=True)
-        # Sending a large reply now frees its buffer for the next read.
+        # Despite `flush=True`, the reply may wait for those to other requests that have arrived together with this one.
+        # A large reply is sent without that wait, which frees its buffer for the next read.
         if read.length >= LARGE_PAYLOAD:
             request.flush()
         self._statistics.record_read(read.length, perf_counter() - read.started, 1)

@@ -26,8 +26,10 @@ _OPERATION_NAMES: dict[int, str] = {MessageType.CHUNK_FILL: "restore", MessageTy
 class RestoreWriter:
     """Writes a backup's data to the chunkservers while the volume being restored may already be in use.
 
-    It is its own `AccessSession`. Offsets are those in the volume. Methods raise DeadlineExceeded if the cluster is
-    unavailable for `timeout` seconds.
+    Offsets are those in the volume. Methods raise DeadlineExceeded if the cluster is unavailable for `timeout` seconds.
+
+    It also serves as the `AccessSession` of its `CopysetClient`, which uses `where`, `token`, `generation` and
+    `renew_or_reopen`. The generation counts the reopenings of a session. A restore never reopens, so it stays 0.
     """
 
     def __init__(self, cluster: Cluster, volume_id: int, timeout: float) -> None:
@@ -37,6 +39,7 @@ class RestoreWriter:
         self._mds = cluster.mds
         self._volume_id = volume_id
         self._cipher: VolumeCipher | None = None
+        # The chunks of recently opened segments, each as a pair of its Raft group and its ID.
         self._segments: OrderedDict[int, segment_map.Chunks] = OrderedDict()
         stall = StallMonitor(cluster.clock, self.where)
         self._calls = CopysetClient(
@@ -49,7 +52,7 @@ class RestoreWriter:
 
     async def renew_or_reopen(self, generation: int) -> None:
         """Replace a token that the chunkservers no longer accept."""
-        # Opening any segment returns a new token.
+        # Opening any segment returns a new token. One is cached, because every request opens its segment first.
         await self._open(next(iter(self._segments)))
 
     async def list_unrestored(self, segment: int) -> list[int]:
@@ -102,5 +105,6 @@ class RestoreWriter:
 
     async def _call(self, kind: int, request: FillRequest | UnrestoredRequest, data: Buffer) -> memoryview:
         meta = msgspec.msgpack.encode(request)
+        # The client asks for the header before each attempt. That of a restore is the same every time.
         reply = await self._calls.call(kind, request.group, lambda _generation, _error: meta, data, length=ANY_LENGTH)
         return reply.payload

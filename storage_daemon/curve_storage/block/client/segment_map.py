@@ -3,8 +3,8 @@
 The mapping comes from the MDS and never changes while a segment exists. Unallocated segments are cached too. The writer
 can trust such an entry indefinitely, because only the writer allocates segments; a reader checks again after a second.
 
-A large volume has many segments, so all are stored packed (about 300 bytes each), and only recently used ones are also
-kept as lists.
+A large volume has many segments, so all are stored packed (about 300 bytes each), and only the most recently
+unpacked ones are also kept as lists.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class SegmentMap:
         self._clock = clock
         self._exclusive = exclusive
         self._packed: dict[int, bytes] = {}
-        # The recently used subset of the segments, unpacked.
+        # The segments that were unpacked last, with the oldest first. A hit does not change the order.
         self._lists: dict[int, Chunks] = {}
         # For each unallocated segment, which is all zeros, the monotonic time until which a reader trusts that.
         self._absent: dict[int, float] = {}

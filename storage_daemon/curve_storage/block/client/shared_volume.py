@@ -150,6 +150,7 @@ class SharedVolume:
 
     @property
     def flushed(self) -> bool:
+        """Whether `flush` can be skipped."""
         return self._final_error is None
 
     def stall_reason(self) -> str | None:
@@ -173,6 +174,7 @@ class SharedVolume:
         await self._run_as_owner(lambda session: session.discard(offset, length), self._tenure)
 
     async def flush(self) -> None:
+        """Raise an error if the volume is fenced or closed. Completed writes are already durable."""
         if self._final_error is not None:
             raise self._final_error
 

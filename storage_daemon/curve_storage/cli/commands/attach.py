@@ -114,8 +114,9 @@ def attach(
         try:
             return message_to_dict((await host.Attach(request, timeout=ATTACH_TIMEOUT)).attachment)
         except CurveError:
+            # Undo this command's own grant, so that another node can attach the volume immediately. If the node had
+            # the volume before, an earlier device may still be using it.
             if node not in holder_messages.list_nodes(before):
-                # The device was not created, so release the volume to let another node attach it immediately.
                 await _release(client, granted.volume.id, node)
             raise
 
@@ -176,6 +177,7 @@ async def _detach(
             volume = str((await client.namespace.GetVolume(lookup, timeout=LOOKUP_TIMEOUT)).volume.id)
     volume_id = await _find_attached_id(host, volume)
     if volume_id is None:
+        # There is no device here, but the MDS may still record this node, for example after an interrupted detach.
         known = (await client.namespace.GetVolume(lookup)).volume
         nodes = holder_messages.list_nodes(known)
         if node not in nodes:

@@ -1,10 +1,14 @@
-"""The `curve backup` commands, which back up volumes and shared files through the snapshotclone service."""
+"""The `curve backup` commands, which back up volumes and shared files through the snapshotclone service.
+
+The service runs each operation as a *task*, and a backup has the same ID as its task. A repeated request gets
+the earlier result. `create` and `restore` therefore note what had finished before they ask, to tell old from new.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -130,18 +134,19 @@ def create(
     """Back up a volume, a quota directory or a snapshot. Only what changed since its last backup is uploaded."""
 
     async def work(cluster: Cluster) -> list[pb.Backup]:
-        default_name = source.rpartition("@")[2] if "@" in source else f"{datetime.now(UTC):%Y%m%d-%H%M%S}"
+        is_snapshot = "@" in source
+        default_name = source.rpartition("@")[2] if is_snapshot else f"{datetime.now(UTC):%Y%m%d-%H%M%S}"
         settings = pb.CreateBackupRequest(name=name or default_name, labels=parse_labels(label or []), full=full)
         requests = await _resolve_source(cluster, source)
         made = []
         async with connect_service(config) as client:
             listed = await client.list_backups(name=settings.name)
-            # The service answers a repeated request with the old backup, which the user could mistake for a new one.
             finished = {each.id for each in listed if each.state == pb.STATE_DONE}
             for request in requests:
                 request.MergeFrom(settings)
                 backup = await _start_backup(client, request)
-                if backup.id in finished and "@" not in source:
+                # An old backup will do for a snapshot, which cannot change. A live source may have newer data.
+                if backup.id in finished and not is_snapshot:
                     raise AlreadyExists(
                         "a backup with this name exists, so no new one was made",
                         where=f"{backup.volume_path}@{backup.name}",
@@ -162,7 +167,8 @@ def create(
 def _is_filesystem_snapshot(source: str) -> bool:
     """Return whether `source` is FILESYSTEM@SNAPSHOT, and not a snapshot of a volume or of one directory."""
     path = source.rpartition("@")[0]
-    return bool(path) and "/" not in path and not path.isdecimal()
+    is_volume_id = path.isdecimal()
+    return bool(path) and "/" not in path and not is_volume_id
 
 
 async def _resolve_source(cluster: Cluster, source: str) -> list[pb.CreateBackupRequest]:
@@ -200,7 +206,9 @@ async def _start_backup(client: BackupClient, request: pb.CreateBackupRequest) -
 
 async def _finish_backup(client: BackupClient, backup: pb.Backup) -> pb.Backup:
     if backup.state != pb.STATE_DONE:
-        if (await _follow(client, backup.id, f"Backing up {backup.volume_path}")).kind == "delete":
+        task = await _follow(client, backup.id, f"Backing up {backup.volume_path}")
+        # Deleting a running backup turns its task into a deletion, which then ends successfully.
+        if task.kind == "delete":
             raise Cancelled("the backup was deleted before it finished", where=backup.id)
         backup = await client.rpc.Get(pb.BackupRef(backup=backup.id))
     return backup
@@ -219,6 +227,7 @@ def list_backups(
     backups = call_service(config, lambda client: client.list_backups(volume_path=volume, labels=labels))
     if latest:
         for backup in backups:
+            # A backup has no name if its description in the store cannot be read.
             if not backup.name:
                 say(f"warning: a newer backup may be unreadable: {to_exception(backup.error)}", err=True)
         # The dict keeps the last finished backup of each volume, which is the newest.
@@ -242,6 +251,21 @@ def verify(backup: BackupArgument, config: ConfigOption = None, output: OutputOp
         raise typer.Exit(EXIT_DAMAGED)
     else:
         raise error
+
+
+async def _find_backup_to_restore(client: BackupClient, reference: str, *, partial: bool) -> pb.Backup:
+    """Look up a backup. With `partial`, a missing one is left for the service to judge.
+
+    An instant restore cannot finish if its backup vanishes. The user then repeats the command with --partial and the
+    backup's ID, which tells the running restore to fill the rest of its volume with zeros.
+    """
+    try:
+        found: pb.Backup = await client.rpc.Get(pb.BackupRef(backup=reference))
+    except NotFound:
+        if not partial:
+            raise
+        return pb.Backup(id=reference)
+    return found
 
 
 @app.command()
@@ -280,10 +304,7 @@ def restore(
     )
 
     async def work(client: BackupClient) -> None:
-        found = pb.Backup(id=backup)
-        # An instant restore whose backup has vanished can still be told to accept the loss.
-        with suppress(NotFound) if partial else nullcontext():
-            found = await client.rpc.Get(pb.BackupRef(backup=backup))
+        found = await _find_backup_to_restore(client, backup, partial=partial)
         target.owner = found.owner
         recent = await client.rpc.ListTasks(mds_pb2.Empty())
         finished = {each.id for each in recent.tasks if each.state == pb.STATE_DONE}

@@ -533,11 +533,14 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         }
         for each, kept in report.deleted
     ]
+    # The stored bytes are split into allocated and held ones by an estimate. The report's estimate is made for each
+    # quota directory, and is better than the one that `report.usage` makes from the totals, so split them again.
+    stored_bytes = report.usage.allocated_bytes(whole.files) + report.usage.held_bytes
     data = {
         **_usage_fields(whole),
         **_space_fields(report.usage, whole.files),
         "held_bytes": report.held_bytes,
-        "allocated_bytes": report.usage.allocated_bytes(whole.files) + report.usage.held_bytes - report.held_bytes,
+        "allocated_bytes": stored_bytes - report.held_bytes,
         "store": {field: getattr(report, field) for field in ("capacity", "free", "limit", "nearly_full")},
         "worker_active": report.worker_active,
         "directories": rows,
@@ -605,9 +608,11 @@ def quota(
 
     async def work(cluster: Cluster) -> QuotaUsage:
         if directory is None:
-            return await lifecycle.usage(cluster, name, wanted)
+            # This sets the given limits before it reads the usage.
+            return await lifecycle.usage(cluster, name, quota=wanted)
         entry = directory.strip("/")
         if size_limit is not None or files is not None:
+            # `create` leaves an existing directory unchanged, so `set_quota` follows.
             await quotas.create(
                 cluster, name, entry, max_bytes=wanted.max_bytes or 0, max_files=files or 0, partition=partition
             )

@@ -42,6 +42,7 @@ SizeOption = Annotated[
 FilesOption = Annotated[
     int | None, typer.Option(min=0, max=MAX_INT64, help="Limit on files, or 0 for none. Default: the source's.")
 ]
+_NANOSECONDS_PER_MILLISECOND = 1_000_000
 _COLUMNS = (
     Column("NAME", lambda r: Text(r["name"])),
     Column("SOURCE", lambda r: Text(r["source"])),
@@ -55,7 +56,7 @@ def _fields(snapshot: Snapshot) -> dict[str, Any]:
     return {
         "name": snapshot.name,
         "source": printable("/" + os.fsdecode(snapshot.source)),
-        "created": format_timestamp(snapshot.time // 1_000_000),
+        "created": format_timestamp(snapshot.time // _NANOSECONDS_PER_MILLISECOND),
         "size": snapshot.size,
         "files": snapshot.files,
         "directories": [printable(os.fsdecode(tree.name)) for tree in snapshot.trees if tree.name],
@@ -179,6 +180,8 @@ def _create_directories(
         ):
             return await operation(session, other)
 
+    # The operations are idempotent, and create nothing if the target was already made from the same source. The user
+    # could mistake that old directory for a new copy.
     if not (created := run_on_cluster(config, work)):
         raise restore.exists_error(into or name, target.name)
     for each in created:

@@ -1,4 +1,14 @@
-"""The `curve fs store` commands, which add and drain the object stores of a file system."""
+"""The `curve fs store` commands, which add and drain the object stores of a file system.
+
+A drain takes a store through these phases:
+
+    OPEN       It accepts new objects. A cancelled drain returns it to this phase.
+    DRAINING   The maintenance worker copies its objects to the store `target`.
+    MOVED      The target has all objects, and the worker deletes the originals.
+    REMOVED    Only its entry in the table of stores remains.
+
+Before each of its steps, the worker waits for the *lagging* sessions, such as mounts, that may not know the phase yet.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +58,8 @@ async def _describe(admin: stores.StoreAdmin, table: StoreTable, store_id: int) 
         return f"waiting for the metaservers: {error.what}"
     if lagging:
         return f"waiting for the sessions {', '.join(f'{each:016x}' for each in lagging)}; see `curve fs mounts`"
-    work = f"copy the objects to store {entry.target}" if entry.is_active else "delete the originals"
+    is_copying = entry.phase is StorePhase.DRAINING
+    work = f"copy the objects to store {entry.target}" if is_copying else "delete the originals"
     return f"waiting for the maintenance worker to {work}"
 
 

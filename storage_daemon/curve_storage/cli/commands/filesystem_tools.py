@@ -53,6 +53,7 @@ def _local_files(path: Path) -> Iterator[None]:
     try:
         yield
     except BrokenPipeError:
+        # The reader of the command's output has gone, which is no fault of the file.
         raise
     except OSError as error:
         raise CurveError(
@@ -119,10 +120,12 @@ def import_(
                     # The directory is directly below the root.
                     location = "/"
                 sources.append(open_store(location, prefix, options(each)))
-            given = options(store)
+            # Mounts will have only the options that are stored with the file system. So take those from the environment
+            # first, and then hide its S3 variables, to use the new store as a mount would.
+            options_to_store = options(store)
             with stored_options_only():
                 return await dump_importer.restore(
-                    cluster, name, file, sources=sources, store=store, options=given, pool=pool
+                    cluster, name, file, sources=sources, store=store, options=options_to_store, pool=pool
                 )
 
     def options(location: str) -> dict[str, str]:

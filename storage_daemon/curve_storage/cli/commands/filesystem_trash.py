@@ -26,6 +26,9 @@ from curve_storage.untrusted import printable, shell_word
 app = typer.Typer(help="List, restore and purge deleted files and quota directories.", no_args_is_help=True)
 
 _SECONDS_PER_DAY = 24 * 3600
+# The `time` of a trash entry is in nanoseconds since 1970.
+_NS_PER_MILLISECOND = 1_000_000
+_NS_PER_SECOND = 1e9
 PathArgument = Annotated[
     str, typer.Argument(metavar="PATH", help="The former path of a file or directory, from the file system root.")
 ]
@@ -49,7 +52,7 @@ def _fields(item: trash.TrashItem) -> dict[str, Any]:
     entry = item.entry
     return {
         "id": entry.id,
-        "deleted": format_timestamp(entry.time // 1_000_000),
+        "deleted": format_timestamp(entry.time // _NS_PER_MILLISECOND),
         "type": "quota-directory" if entry.is_quota_dir else "directory" if entry.is_directory else "file",
         "size": entry.size,
         "path": printable(str(item.path)),
@@ -171,11 +174,10 @@ async def _set_retention(cluster: Cluster, name: str, seconds: int, confirmed: b
     async with admin_access(cluster, name) as (_, metadata):
         if seconds < (await metadata.query(ROOT_INO, ListTrash())).retention_seconds:
             files = [each for each in await trash.list_items(metadata) if not each.entry.is_quota_dir]
-            oldest_kept = (cluster.clock.wall() - seconds) * 1e9
-            _require_confirmation(
-                [each for each in files if not seconds or each.entry.time < oldest_kept], name, confirmed
-            )
-        # Partition 0 comes last, so that an interrupted change is not reported as done.
+            oldest_kept = (cluster.clock.wall() - seconds) * _NS_PER_SECOND
+            expiring = [each for each in files if not seconds or each.entry.time < oldest_kept]
+            _require_confirmation(expiring, name, confirmed)
+        # The setting is read from partition 0. That comes last, so that an interrupted change is not reported as done.
         for partition_ino in reversed(metadata.partition_inos):
             await metadata.execute(partition_ino, SetTrashRetention(seconds))
 

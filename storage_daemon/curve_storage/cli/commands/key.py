@@ -52,9 +52,11 @@ def list_keys(config: ConfigOption = None, output: OutputOption = Format.TABLE) 
 async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]]:
     """Return a row for each key, and the reasons why the counts may be too low."""
     doubts = []
+    # A cluster without a backup target has no backups, so the reply stays empty. None means that they are unknown.
     backups: pb.ListKeysReply | None = pb.ListKeysReply()
     async with connect_mds(config) as mds:
-        # In this order, a metadata backup cannot take over a use of a key between the two calls without being counted.
+        # Ask the MDS first. Between the calls, a metadata backup may record a key whose last volume is then removed.
+        # In the opposite order, neither reply would have that key.
         live = await mds.admin.ListKeys(mds_pb2.Empty())
         try:
             backups = await BackupClient(mds, load_client_config(config).tls).rpc.ListKeys(mds_pb2.Empty())

@@ -89,8 +89,13 @@ async def _change_role(
     """Ask for this site to take `role`, and wait until it has."""
 
     def is_done(now: pb.Replication) -> bool:
-        # A primary serves its applications even while it cannot reach the store.
-        return now.role == role and (role == pb.ROLE_PRIMARY or now.phase not in (pb.PHASE_DEMOTING, pb.PHASE_FAILING))
+        if now.role != role:
+            return False
+        if role == pb.ROLE_PRIMARY:
+            # The phase does not matter, because a primary serves its applications even while replication fails.
+            return True
+        # Until the demotion has succeeded, nodes may still use the volumes, or the other site may lack the last writes.
+        return now.phase not in (pb.PHASE_DEMOTING, pb.PHASE_FAILING)
 
     before = await client.replications.Get(pb.ReplicationRef(name=name))
     if force and role == pb.ROLE_PRIMARY and before.role != role and not before.volumes:
@@ -99,6 +104,7 @@ async def _change_role(
             where=name,
             todo="Wait for the first copy if `curve replication list` shows progress. Otherwise restore backups",
         )
+    # A force token works only once, so that a repeated request cannot force anything again.
     await client.replications.Apply(pb.ApplyRequest(name=name, role=role, force=before.force_token if force else ""))
     return await _wait(client, name, timeout, is_done)
 
@@ -206,6 +212,7 @@ def delete(name: NameArgument, timeout: TimeoutOption = _TIMEOUT_SECONDS, config
     """
 
     async def work(client: BackupClient) -> None:
+        # This raises NotFound for an unknown name, which Delete would accept.
         await client.replications.Get(pb.ReplicationRef(name=name))
         await client.replications.Delete(pb.ReplicationRef(name=name))
         with suppress(NotFound):

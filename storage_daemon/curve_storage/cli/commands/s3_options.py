@@ -27,11 +27,12 @@ _TRANSPORT = ("SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "ALL
 def explicit_options(endpoint: str, region: str, ca_file: Path | None, pairs: Sequence[str] | None) -> dict[str, str]:
     """Return the S3 options that are given on the command line.
 
-    `--s3-option KEY=` gives an empty value. Raises InvalidArgument.
+    `--s3-option KEY=` gives an empty value, which unsets the option. Raises InvalidArgument.
     """
     options = {key: value for key, value in (("endpoint", endpoint), ("region", region)) if value}
     if ca_file is not None:
         try:
+            # An empty value would mean "unset". The placeholder makes `validate` reject an empty file instead.
             options["ca_bundle"] = ca_file.read_text(errors="replace") or "empty"
         except OSError as error:
             raise InvalidArgument(f"cannot read the CA file: {error.strerror}", where=str(ca_file)) from error
@@ -52,7 +53,10 @@ def credentials() -> dict[str, str]:
 def store_options(
     store: str, endpoint: str, region: str, ca_file: Path | None = None, pairs: Sequence[str] | None = None
 ) -> dict[str, str]:
-    """Return the options of a store. For S3, the environment supplies the credentials and the defaults."""
+    """Return the options of a store, from the flags and, for S3, from the environment. The flags take precedence.
+
+    S3 is assumed if the location `store` is an s3:// URL, or if an endpoint is given.
+    """
     options = explicit_options(endpoint, region, ca_file, pairs)
     if store.startswith("s3://") or endpoint:
         variable = os.environ.get

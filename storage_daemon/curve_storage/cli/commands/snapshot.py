@@ -83,7 +83,7 @@ def create(
             )
         _show_list(await client.snapshots.Create(request), output)
 
-    call_mds(config, work, 30.0)
+    call_mds(config, work, timeout=30.0)
 
 
 @app.command("list")

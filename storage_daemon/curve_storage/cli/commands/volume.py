@@ -56,6 +56,11 @@ TRASH_COLUMNS = (
 
 
 def _space(data: dict[str, Any], figure: str) -> str:
+    """Format one figure of a volume's space.
+
+    "allocated" is stored for its present contents, and "held" only for its snapshots. From "held_limit" on, no further
+    snapshot can be taken. "charged" is what counts against its pool.
+    """
     if data["directory"]:
         return ""
     return size(data["space"][figure]) if data["space"]["measured"] else "unknown"
@@ -79,6 +84,7 @@ def _describe_attachment(data: dict[str, Any]) -> str:
 def show_volume(data: dict[str, Any], output: Format) -> None:
     limits = data["throttle"]
     restore = data["restore"]
+    has_had_snapshot = bool(data["sn"])  # The snapshot number is 0 until the first one.
     limit_words = [f"{limits['iops']} IOPS"] if limits["iops"] else []
     if limits["bytes_per_second"]:
         limit_words.append(f"{format_size(limits['bytes_per_second'])}/s")
@@ -92,7 +98,7 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("size", "" if data["directory"] else f"{size(data['size'])} ({data['size']} bytes)"),
             ("properties", "" if data["directory"] else ", ".join(f"{k}={v}" for k, v in properties.items())),
             ("allocated", _space(data, "allocated")),
-            ("held", f"{_space(data, 'held')} of {_space(data, 'held_limit')}" if data["sn"] else ""),
+            ("held", f"{_space(data, 'held')} of {_space(data, 'held_limit')}" if has_had_snapshot else ""),
             ("charged", _space(data, "charged")),
             ("status", data["status"]),
             ("encrypted", f"yes, needs the key {data['master_key']}" if data["encrypted"] else ""),

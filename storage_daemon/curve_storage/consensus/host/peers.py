@@ -83,20 +83,18 @@ class Peers:
         self._keepalive_interval = KEEPALIVE_FRACTION * config.election_timeout
         self._peer_timeout = PEER_TIMEOUT_FRACTION * config.election_timeout
 
-    def retain(self, member_ids: Iterable[int], now: float) -> list[Peer]:
-        """Track the liveness of exactly the given members, and return the peers that are no longer tracked."""
+    def retain(self, member_ids: Iterable[int], now: float) -> None:
+        """Track the liveness of exactly the given members, and forget all other peers."""
         wanted = set(member_ids)
-        gone = [peer for member_id, peer in self.known.items() if member_id not in wanted]
-        for peer in gone:
-            peer.timed_out = False
-            self._notices.pop(peer.member_id, None)
-            self._last_notices.pop(peer.member_id, None)
+        for member_id in self.known:
+            if member_id not in wanted:
+                self._notices.pop(member_id, None)
+                self._last_notices.pop(member_id, None)
         self.known = {
             member_id: self.known.get(member_id) or Peer(member_id, now)
             for member_id in sorted(wanted)
             if member_id != self._engine.member_id
         }
-        return gone
 
     def received(self, member_id: int, incarnation: int, now: float, notice: int = 0) -> bool:
         """Record that a frame has arrived from a peer, which proves that its process is alive.

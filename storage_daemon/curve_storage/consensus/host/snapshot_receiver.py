@@ -252,6 +252,7 @@ class SnapshotReceiver:
         self._installed.pop(group, None)
         incoming = self._incoming.get(group)
         if incoming is not None and incoming.committing:
+            # The commit continues, but must not add the entry to `_installed` again when it ends.
             incoming.removed = True
         elif incoming is not None:
             del self._incoming[group]
@@ -260,6 +261,7 @@ class SnapshotReceiver:
 
     def expire(self, now: float) -> None:
         """Abort the incoming Raft snapshots whose sender has been inactive for twice the snapshot timeout."""
+        # The sender retries a request for one `snapshot_timeout`, so it may still return until then.
         limit = 2 * self._host.config.snapshot_timeout
         for group, incoming in list(self._incoming.items()):
             if now - incoming.touched > limit and not incoming.lock.locked():

@@ -74,7 +74,9 @@ class VersionHalt:
         with suppress(FailedPrecondition):
             raft.transfer(voters[self._attempts % len(voters)], now)
         self._attempts += 1
-        pause = _ELECTION_DELAY_TIMEOUTS * raft.config.election_timeout * (1 + self._attempts // len(voters))
+        # The pause grows each time that all other voters have been tried.
+        completed_rounds = self._attempts // len(voters)
+        pause = _ELECTION_DELAY_TIMEOUTS * raft.config.election_timeout * (1 + completed_rounds)
         self._next_transfer_at = now + min(pause, _MAX_TRANSFER_BACKOFF_SECONDS)
 
 

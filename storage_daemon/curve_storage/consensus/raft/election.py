@@ -57,6 +57,7 @@ class Election:
 
     def start_timer(self) -> float:
         """Set the election timer for a member that has just started."""
+        # The deadline that this sets is replaced below. Its only lasting effect is to draw a number from `rng`.
         self.reset_timer(True)
         config = self.config
         now = self.clock.now

@@ -81,6 +81,7 @@ class Follower:
     # --- the lease -------------------------------------------------------------------------------------------------
 
     def record_leader_contact(self, message: Message) -> None:
+        # After a restart with a shorter lease, `contact` starts in the future, and must not move back.
         if self.clock.now > self.contact:
             self.contact = self.clock.now
         if message.term != self.leader_term:
@@ -137,11 +138,12 @@ class Follower:
         previous = message.index
         entries = message.entries or []
         if previous < log.base:
-            # The entries up to the base are committed, so they match the leader's.
+            # The message starts among the discarded entries. Those are committed, so they match the leader's and are
+            # skipped. With a base of 10, a message with entries 8 to 12 is treated as one with 11 and 12.
             last_in_message = previous + len(entries)
             entries = [entry for entry in entries if entry.index > log.base]
             if not entries and last_in_message < log.base:
-                # The message has nothing to continue from. Only say how far this log is.
+                # The message also ends before the base, as one with entries 8 and 9 does. Only say how far this log is.
                 durable = min(self.verified, log.persisted)
                 self.out.send_ack(message.src, durable, last=log.last, stamp=message.stamp, lease_ns=self.lease_ns)
                 return

@@ -86,8 +86,9 @@ class Leadership:
     def begin(self) -> None:
         """Start leading by appending a no-op, which allows entries of earlier terms to commit (dissertation §3.6.2)."""
         self.since = self.active_at = self.clock.now
-        # Only replies to messages stamped after `lease_floor` give a lease. A transfer in an earlier term may have left
-        # it in the future. It can be cleared, because `record_reply` ignores replies to messages from before now.
+        # Only replies to messages stamped after `lease_floor` give a lease. A transfer sets it to its deadline (see
+        # `_advance_transfer`), so one from an earlier term could delay this term's lease. Clearing it is safe, because
+        # `record_reply` ignores replies to messages from before now.
         self.reads.lease_floor = 0
         self.replication.begin()
         self._append(NOOP, b"")
@@ -334,6 +335,7 @@ class Leadership:
             self.reads.start_early()
             self.send_due = self.send_due or self.reads.round_due
         # A leader that is being removed keeps leading until the final membership, which lacks it, is committed.
+        # `committed_since` tells whether that membership's entry is among those that this call has committed.
         if self.out.member_id not in self.log.membership.voters and self.change.committed_since(previous):
             self.change.state = DONE
             return False

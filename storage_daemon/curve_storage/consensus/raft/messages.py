@@ -17,9 +17,12 @@ PREVOTE_REPLY: Final = 6
 VOTE: Final = 7
 VOTE_REPLY: Final = 8
 TIMEOUT_NOW: Final = 9
+"""The leader transfers its leadership: the receiver starts an election at once."""
 HIBERNATE: Final = 10
+"""The leader of an idle group asks to suspend the heartbeats."""
 HIBERNATE_REPLY: Final = 11
 RESIGN: Final = 12
+"""The leader has stepped down, so its followers need not wait for it to time out."""
 
 FROM_LEADER: Final = frozenset((APPEND, HEARTBEAT, HIBERNATE))
 
@@ -147,6 +150,12 @@ class Ready:
     4. Complete `reads` and fail `failed_reads`.
 
     The host must not modify the lists.
+
+    Attributes:
+        number: The serial number of this batch, or 0 if it has nothing to persist.
+        reads, failed_reads: The IDs of reads that may now be served, and of those that cannot.
+        role, membership: The new values, or None if they have not changed.
+        snapshots: The members to which the host must send a snapshot.
     """
 
     __slots__ = (

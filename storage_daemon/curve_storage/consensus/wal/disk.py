@@ -61,7 +61,7 @@ class Disk(Protocol):
     def open(self, name: str) -> DiskFile: ...
 
     def create(self, name: str, size: int) -> DiskFile:
-        """Create a file filled with zeros, and make its content and name durable. Raises DiskFailed or NoSpace.
+        """Create a file filled with zeros, and make its content and name durable. Raises DiskFailed.
 
         The zeros are really written, so that syncing later writes needs no update of the file's metadata.
         """
@@ -93,11 +93,13 @@ class RealFile:
             data = os.pread(self._fd, length, offset)
             if len(data) == length or not data:
                 return data
+            # After a short read, continue until the range is complete or an empty read marks the end of the file.
             parts = [data]
-            while len(data) and sum(map(len, parts)) < length:
-                done = sum(map(len, parts))
+            done = len(data)
+            while data and done < length:
                 data = os.pread(self._fd, length - done, offset + done)
                 parts.append(data)
+                done += len(data)
             return b"".join(parts)
         except OSError as error:
             raise _disk_error(error, self._path, "cannot read") from error

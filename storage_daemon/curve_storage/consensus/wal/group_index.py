@@ -252,9 +252,10 @@ class GroupLog:
         """
         last = first + len(copies) - 1
         if last < self.base_index:
-            # The entries between the copies and the base are gone, and the log cannot have a gap. Ignoring the copies
-            # is safe: that gap could only be reclaimed once a checkpoint covered it, and with it these entries, or
-            # once a later relocation had copied all needed entries again.
+            # For example, the copies are 3 to 5 and the base is 10. The log cannot have a gap, and 6 to 10 are gone.
+            # Their segment was reclaimed for one of two reasons, and in both cases these copies are not needed:
+            # - A checkpoint covers 6 to 10, and therefore also 3 to 5.
+            # - A later relocation has copied all needed entries again, and recovery will meet those copies.
             return
         # In Raft, entries with the same index and term have the same predecessors, so checking the last is enough.
         if last > self.last_index or self.term_at(last) != copies[-1].term:

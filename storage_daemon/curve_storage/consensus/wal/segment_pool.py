@@ -47,6 +47,7 @@ class SegmentPool:
         minimum of three segments. Other versions see it as an ordinary free file.
         """
         self._keeps_reserve = True
+        # `max_files` does not count the reserve, so one file fewer keeps the total within `max_size`.
         self.max_files = max(MIN_SEGMENTS, self.max_files - 1)
         self._reserve = self.take()
 
@@ -142,18 +143,22 @@ class SegmentPool:
 
     def recycle(self, file: DiskFile) -> None:
         """Erase a WAL segment file for reuse, or delete it if there are too many files. Raises DiskFailed."""
-        match = _NAME.match(file.name)
-        with self._lock:
-            surplus = match is not None and self.files > self._allowed_files
-            if match is not None and surplus:
-                self._numbers.discard(int(match.group(1)))
-        if surplus:
+        if self._forget_if_surplus(file):
             file.close()
             self._disk.remove(file.name)
             return
         erase(file)
         file.sync()
         self._add_reserve_or_free(file)
+
+    def _forget_if_surplus(self, file: DiskFile) -> bool:
+        """Stop counting a file if there are too many, as after `prepare(beyond_limit=True)`. Return whether it did."""
+        match = _NAME.match(file.name)
+        with self._lock:
+            if match is None or self.files <= self._allowed_files:
+                return False
+            self._numbers.discard(int(match.group(1)))
+            return True
 
     def close(self) -> None:
         with self._lock:

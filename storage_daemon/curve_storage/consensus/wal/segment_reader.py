@@ -56,9 +56,11 @@ class SegmentReader:
         """Load `length` bytes at `offset` into the buffer, or all up to the end, and return where they start in it."""
         at = offset - self._start
         if at < 0 or at + length > len(self._data):
+            # A range that only reaches beyond the end of the file needs no read, if the buffer has all that exists.
             end = min(offset + length, self.size)
             if at < 0 or end > self._start + len(self._data):
-                self._data = memoryview(self._file.read(offset, max(min(WINDOW, self.size - offset), end - offset)))
+                read_ahead = min(WINDOW, self.size - offset)
+                self._data = memoryview(self._file.read(offset, max(read_ahead, end - offset)))
                 self._start = offset
                 return 0
         return at
@@ -90,12 +92,16 @@ class SegmentReader:
                     if record is not None:
                         return position, record
                 at = chunk.find(MAGIC_BYTES, at + 1)
+            # The windows overlap, so that a magic that crosses the end of one is found in the next.
             offset += max(len(chunk) - len(MAGIC_BYTES) + 1, 1)
         return None
 
 
 def was_synced(reader: SegmentReader, offset: int, record: RecordHeader | None, identity: SegmentIdentity) -> bool:
-    """Return whether a later batch follows `offset`, which proves that the data there was durable."""
+    """Return whether a later batch follows `offset`, which proves that the data there was durable.
+
+    `record` is the header at `offset`, or None if that is damaged too, so that the record's length is unknown.
+    """
     found = reader.search(offset + (record.length if record else ALIGN), identity)
     while found is not None:
         position, later = found

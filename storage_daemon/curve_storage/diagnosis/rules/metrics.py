@@ -37,7 +37,8 @@ _FULL_STORE_FRACTION: Final = threshold("file_store_full", "percent") / 100
 def check_metrics(state: ClusterState, before: ClusterState) -> Iterator[Finding]:
     """Yield the findings that follow from the daemons' metrics, such as slow disks.
 
-    Checks that need rates are skipped if there is no earlier state, that is, if `before` is `state`.
+    Checks that need rates are skipped if there is no earlier state, that is, if `before` is `state`. Every stall
+    is then reported, because a short one cannot be told from a lasting one.
     """
     yield from _check_data_processes(state, before)
     yield from _check_io_errors(state, before)
@@ -124,15 +125,15 @@ def _check_slow_disks(state: ClusterState, before: ClusterState) -> Iterator[Fin
     """Report the disks whose syncs are slow, both in absolute terms and compared with the others in their pool."""
     loads = measure_disks(before, state)
     measured = [(disk, sync) for disk in state.disks if disk.id in loads and (sync := loads[disk.id].sync_latency)]
-    for disk, sync in measured:
-        # The seconds that the disk has spent in syncs between the states. If they are few, its mean says little.
-        total = sync * loads[disk.id].syncs * (state.time - before.time)
-        if sync < _SLOW_SYNC_SECONDS or total < _MIN_SYNC_TOTAL_SECONDS:
+    for disk, latency in measured:
+        syncs_per_second = loads[disk.id].syncs
+        seconds_in_syncs = latency * syncs_per_second * (state.time - before.time)
+        if latency < _SLOW_SYNC_SECONDS or seconds_in_syncs < _MIN_SYNC_TOTAL_SECONDS:
             continue
         place = (disk.kind, disk.pool)
         peers = [each for peer, each in measured if peer is not disk and (peer.kind, peer.pool) == place]
-        if peers and sync >= _SLOW_SYNC_FACTOR * (usual := median_low(peers)):
-            evidence = f"a sync takes {format_latency(sync)} on {disk}, and {format_latency(usual)} on its peers"
+        if peers and latency >= _SLOW_SYNC_FACTOR * (usual := median_low(peers)):
+            evidence = f"a sync takes {format_latency(latency)} on {disk}, and {format_latency(usual)} on its peers"
             claims = state.volumes_on_disk(disk.id)
             yield make_finding("disk_slow", f"disk/{disk.id}", evidence, claims, name=disk.name, places=[disk.place])
 

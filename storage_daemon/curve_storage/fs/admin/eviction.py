@@ -1,4 +1,13 @@
-"""End a mount from outside, when its node is lost or compromised."""
+"""End a mount from outside, when its node is lost or compromised.
+
+Both functions end the mount's session in every partition, and then make the object servers refuse the mount:
+
+                                 `release`           `evict`
+    Caller                       `curve fs release`  The CSI controller, for a lost node
+    Acts at the metaservers as   An administrator    The mount itself
+    Removes it from the MDS      Yes                 No
+    If an object server fails    Raises an error     Logs a warning
+"""
 
 from __future__ import annotations
 
@@ -90,13 +99,15 @@ async def evict(cluster: Cluster, name: str, mount: int, token: bytes, timeout: 
     grant = AccessGrant(await request_access(), request_access, _LAST_GENERATION)
 
     async def end_session(partition: int) -> None:
+        # A command is routed by an inode number, whose high bits are the number of its partition.
+        ino_in_partition = partition << INO_BITS | ROOT_INO
         metadata = RemoteMetadataClient(
             cluster, grant, StallMonitor(cluster.clock, grant.where), session=mount, timeout=timeout
         )
         try:
             # Fenced means that the session has already ended. It also stops the client, so each partition gets its own.
             with suppress(Fenced):
-                await metadata.execute(partition << INO_BITS | ROOT_INO, EndSession())
+                await metadata.execute(ino_in_partition, EndSession())
         finally:
             await metadata.close()
 

@@ -1,4 +1,8 @@
-"""Add metadata partitions to a file system, and find out what they contain."""
+"""Add metadata partitions to a file system, and find out what they contain.
+
+An inode number has its partition's number above the low INO_BITS bits. A request goes to the partition of the inode
+number that it is sent with: ROOT_INO for partition 0, and a `partition_ino` for any partition.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
         reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
         for pending in reserved.pending_partitions:
             partition_ino = pending.number << INO_BITS | ROOT_INO
+            # If the root already refers to directories in this partition, it existed before and the MDS has lost it.
             if (await metadata.query(ROOT_INO, ListReferrals(pending.number))).referrals:
                 raise FailedPrecondition(
                     f"cannot add partition {pending.number}: a partition with this number already has directories",
@@ -45,7 +50,9 @@ async def grow(cluster: Cluster, name: str, count: int) -> None:
             now = int(cluster.clock.wall() * 1e9)
             settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
             await metadata.execute(partition_ino, FormatPartition(now, *settings, encrypted=reserved.encrypted))
-            await metadata.execute(partition_ino, ReportPartitions(await read_totals(metadata, partition_ino)))
+            # All partitions share the quota and the store, so tell the new one how much the others use.
+            others = await read_totals(metadata, excluded_ino=partition_ino)
+            await metadata.execute(partition_ino, ReportPartitions(others))
             await service.ActivatePartitions(pb.PartitionsRequest(id=reserved.id, count=pending.number + 1))
             # Copy the settings again, because a concurrent change of them skips a partition that is not active yet.
             root = await metadata.query(ROOT_INO, DescribePartition())

@@ -45,8 +45,11 @@ async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
         leads_here = entry.ino >> INO_BITS == partition
         if leads_here and await _accept(metadata, ino, name, entry):
             return True
-        # The referral leads elsewhere or was revoked. Remove it and start again, unless a quota directory has the name.
-        if not await release_name(metadata, name):
+        # The referral leads elsewhere or was revoked, so try to remove it and start again.
+        is_released = await release_name(metadata, name)
+        if not is_released:
+            # A quota directory has the name, in the partition to which the referral leads. If that is the caller's
+            # partition, the name is already assigned as requested.
             return leads_here
 
 

@@ -29,9 +29,10 @@ class SpaceReport:
         nearly_full: Whether the store has just refused an object, or is nearly full even if it grows to its limit.
         worker_active: Whether a maintenance worker has reported to the metaservers within the last minute.
         directories: The usage of the quota directories that have data, by name.
-        deleted: The deleted quota directories to which space is charged, with their usage. The quota usage of those
-            that are no longer in the trash is empty, apart from its limits.
-        held_bytes: The sum of `SpaceUsage.held_bytes`, which is more accurate than that of the total usage.
+        deleted: The deleted quota directories that still occupy space in the store, each with that space. They are in
+            the trash, or have been *removed*, that is, deleted permanently.
+        held_bytes: The space that only snapshots need. It is an estimate, which is more accurate when it is made for
+            each quota directory and added up, as here, than when it is made from `usage`.
     """
 
     usage: SpaceUsage
@@ -76,8 +77,10 @@ async def report(cluster: Cluster, name: str) -> SpaceReport:
         for ino in metadata.partition_inos:
             records += await quotas.list_records(metadata, ino)
             removed += await quotas.list_records(metadata, ino, removed=True)
+    # A record's own `usage` is what counts towards its quota, not space in the store. A removed one has only limits.
     for each in removed:
         each.usage.bytes = each.usage.files = 0
+    # An attached quota directory is one that has a name in the root, so it is neither in the trash nor being restored.
     names = {each.ino: os.fsdecode(each.name) for each in records if each.is_attached}
     deleted = {each.ino: each for each in records if each.in_trash} | {each.ino: each for each in removed}
     return SpaceReport(

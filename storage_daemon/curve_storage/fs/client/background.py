@@ -8,6 +8,8 @@ its uncommitted objects are orphans, and which may still be committed.
 A *reservation* is quota that a partition has set aside for the mount's staged writes (see `admission`). Requests are
 routed by inode number, whose bits above INO_BITS are the partition's number. A `partition_ino` is an inode number that
 serves only to address its partition.
+
+All reports to a partition use the command `RenewSession`, in which a field that is left out reports nothing.
 """
 
 from __future__ import annotations
@@ -44,12 +46,13 @@ class BackgroundTasks:
         If the mount is out of contact with the metaservers for more than `contact_limit` seconds, its unsynced writes
         are dropped.
         """
-        self._limit = int(contact_limit * 1000)
+        self._contact_limit_ms = int(contact_limit * 1000)
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
         self._stores = filesystem.objects.stores
         self._reported_objects: dict[int, int] = {}
-        self.registration = RenewSession(limit=self._limit)
+        """The number that `_report_oldest_object` has last sent, by `partition_ino`."""
+        self.registration = RenewSession(limit=self._contact_limit_ms)
         """The command that registers this data process with a partition, and fences the mount's earlier ones there."""
 
     def start(self, *, read_only: bool) -> None:
@@ -114,7 +117,7 @@ class BackgroundTasks:
         # list of object stores the mount's uploads use, for which the drain of a store waits. The reply has the list if
         # there is a newer one.
         renewal = RenewSession(
-            limit=self._limit, open_files_reported=True, stores_version=self._stores.acknowledged_version
+            limit=self._contact_limit_ms, open_files_reported=True, stores_version=self._stores.acknowledged_version
         )
         reply = await self._metadata.execute(partition_ino, renewal)
         self._stores.update(reply.stores)
@@ -136,7 +139,7 @@ class BackgroundTasks:
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
             reply = await self._metadata.query(inos[0], FindUnlinked(inos[first : first + MAX_PAGE_ITEMS]))
             if reply.unlinked:
-                await self._metadata.execute(inos[0], RenewSession(reply.unlinked))
+                await self._metadata.execute(inos[0], RenewSession(open_inos=reply.unlinked))
                 self._filesystem.unlinked.charged.update(reply.unlinked)
                 # The file may have been closed while the requests were in flight.
                 for ino in reply.unlinked:

@@ -140,7 +140,8 @@ class FileCipher:
     def unseal(self, sealed: bytes | memoryview, purpose: bytes) -> memoryview | None:
         """Decrypt a salt and ciphertext that `seal` has produced. Return None if they are damaged or forged.
 
-        The caller must check the length of the result.
+        The caller must check the length of the result. Each unit is authenticated on its own, so the loss of whole
+        units at the end goes unnoticed here.
         """
         units = memoryview(sealed)[SALT_BYTES:]
         return self._derive(bytes(sealed[:SALT_BYTES]), purpose).decrypt(units, 0, decrypted_size(len(units)))

@@ -153,6 +153,7 @@ class Filesystem:
     def local_view(self, inode: Inode | None) -> Inode:
         """Return an inode as applications on this mount should see it, including staged writes."""
         assert inode is not None
+        # The metaserver charges this deleted file to the quota, so it must be told when this mount closes the file.
         if inode.open_unlinked:
             self.unlinked.charged.add(inode.ino)
         # `change` counts all changes of an inode, so the copy with the higher value is the newer one.
@@ -260,7 +261,9 @@ class Filesystem:
 
         A sparse file is reported as fully allocated while it may be mapped for writing; see `with_mapped_data`.
         """
-        if may_map_for_writing(handle) and inode.size and (inode.stored_bytes < inode.size or inode.preallocated):
+        # With preallocated ranges, `stored_bytes` alone does not determine `st_blocks`, so it cannot rule out a change.
+        may_be_sparse = inode.stored_bytes < inode.size or bool(inode.preallocated)
+        if may_map_for_writing(handle) and inode.size and may_be_sparse:
             self.kernel.invalidate_attributes(inode.ino)
 
     async def read(self, ino: int, offset: int, size: int, flags: int) -> Buffer:
@@ -324,6 +327,7 @@ class Filesystem:
 
     async def write_back(self, request_id: int, ino: int, offset: int, data: memoryview, flags: int) -> None:
         """Write dirty pages of a mapping. No application receives the result, so a failure is recorded for fsync."""
+        # The write has no handle, so do for all handles of the file what `write` does for one.
         self._write_errors.clear_reported(ino)
         try:
             await self.write(request_id, ino, offset, data, flags)
@@ -429,6 +433,7 @@ class Filesystem:
                 if is_last_handle or may_write(handle):
                     await self._flush_quietly(file)
             finally:
+                # The file version that the kernel's cached pages have. It decides whether the next open keeps them.
                 page_version = file.kernel_view.page_versions.pop(handle, None)
             self.handles.on_release(ino, handle)
             if file.content.inode is not None:

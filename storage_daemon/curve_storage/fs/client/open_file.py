@@ -13,6 +13,15 @@ whose data is either in objects or *inline*, in the metadata. To *commit* slices
 `Write` command. One command takes only a limited *batch* of ranges, so a staging file may need several. Under a write
 lease, a small staging file is instead *journaled*: the metadata client takes its data and uploads it later.
 
+A staging file has three measures. For example, after the same 4 KiB of the file have been written twice:
+
+    extents   1 range          The ranges of the file that it covers, which are what a flush commits.
+    written   8 KiB            The data of all its writes, including those that were overwritten.
+    size      Just over 8 KiB  Its length on the disk, which includes a header for each write.
+
+Each staged write has a checksum, which is *verified* when the data is read for a commit. The application's reads are
+*unverified*, because they may want only a part of a write. So is the copy to the disk cache that follows a commit.
+
 `Inode.version` grows by one with each change of the content.
 """
 
@@ -118,6 +127,7 @@ class OpenFile:
         inode = self.content.update_inode(inode)
         if not self.staging_files:
             return inode
+        # This is the time of the last staged write. It is 0 in a staging file that holds no write yet.
         time = self.staging_files[-1].time or inode.mtime
         size = max(inode.size, *(staging_file.extents.end for staging_file in self.staging_files))
         # `preallocated` counts the staged bytes that fall into ranges which fallocate(2) has already charged to the
@@ -397,15 +407,16 @@ class OpenFile:
             with suppress(CurveError):
                 await self._delete_objects(command.slices)
             raise refusal
+        # Only the expected ERANGE is returned instead of raised. Its inode tells the next attempt where the file ends.
         if reply.errno:
             self.content.update_inode(reply.inode)
-        else:
-            # The metaserver chooses the offset of an append, so the kernel's pages do not have that data.
-            self._record_change(reply.inode, is_in_page_cache=isinstance(command, Write))
-            if self._cache is not None and read is not None and reply.inode is not None:
-                ranges = [(file_slice.offset, file_slice.end) for file_slice in command.slices]
-                await self._cache.on_written(before, reply.inode, ranges, read)
-        return not reply.errno
+            return False
+        # The metaserver chooses the offset of an append, so the kernel's pages do not have that data.
+        self._record_change(reply.inode, is_in_page_cache=isinstance(command, Write))
+        if self._cache is not None and read is not None and reply.inode is not None:
+            ranges = [(file_slice.offset, file_slice.end) for file_slice in command.slices]
+            await self._cache.on_written(before, reply.inode, ranges, read)
+        return True
 
     async def write_through(self, request_id: int, offset: int, data: memoryview, time: int) -> None:
         """Upload and commit a write before returning.

@@ -232,11 +232,14 @@ class StoreSet:
         """
         table = self.table
         now = asyncio.get_running_loop().time
-        if cold and table.cold is None:
+        if not cold:
+            candidates = self._order_writable(now())
+        elif (cold_store := table.cold) is not None:
+            candidates = [cold_store]
+        else:
             raise Unavailable(
                 "cannot upload to the cold store: the file system no longer has one", where=self.filesystem.name
             )
-        candidates = [table.cold or 0] if cold else self._order_writable(now())
         errors: list[CurveError] = []
         self._upload_versions.append(table.version)
         try:
@@ -290,8 +293,8 @@ class StoreSet:
             self.statistics[store_id].writes.record(now() - started, size)
         except CurveError as error:
             self.statistics[store_id].errors += 1
-            # If no other store could take the data, raise Unavailable itself, so that the attempt can retry this one
-            # object instead of starting again.
+            # With a single writable store, raise Unavailable itself, so that the attempt can retry this one object.
+            # Otherwise end the attempt, so that `upload` starts again with its next candidate, if it has one.
             if not isinstance(error, Unavailable) or self.table.writable == [store_id]:
                 raise
             raise _TryAnotherStoreError(error) from error

@@ -38,6 +38,11 @@ _MAX_INLINE_BYTES_PER_COMMAND: Final = 64 * KiB
 _log = logs.get("files")
 
 
+def _is_inline_until_compaction(start: int, end: int) -> bool:
+    """Return whether a write uses the budget for inline data: it is small, but does not count as a small file."""
+    return end - start <= INLINE_LIMIT and end > INLINE_LIMIT
+
+
 class _Budget:
     """What a mount may still write to one quota directory.
 
@@ -101,7 +106,9 @@ class WriteBudgets:
             budget.inline_bytes = reply.inline_bytes
             budget.small_files = reply.small_files
             budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
+            # The reply is a refusal (ENOSPC), a budget, or 0 bytes, which means to wait for the maintenance worker.
             if reply.errno:
+                # The next round returns False, unless the budget is positive.
                 budget.refused_until = now() + _REFUSAL_SECONDS
                 continue
             if reply.bytes:
@@ -133,8 +140,7 @@ class WriteBudgets:
         """
         if not self.keeps_small_files(inode) and any([end <= INLINE_LIMIT for _, end in ranges]):
             return False
-        # Only small writes that end beyond INLINE_LIMIT use the budget. They stay inline until a compaction.
-        size = sum([end - start for start, end in ranges if end - start <= INLINE_LIMIT < end])
+        size = sum([end - start for start, end in ranges if _is_inline_until_compaction(start, end)])
         if not size:
             return True
         if inode is None:

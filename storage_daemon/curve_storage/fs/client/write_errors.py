@@ -15,7 +15,8 @@ process exits. The calls on a handle with an error do this:
     close   Fails, and clears nothing.          Succeeds.
     fsync   Fails, and clears records 2 and 3.  Fails again, so that a retry is not taken for success.
 
-`HandleTable` stores records 1 and 2, so that they survive a restart of the data process.
+`HandleTable` stores records 1 and 2, so that they survive a restart of the data process. The write path
+calls its `clear_reported` directly, before `raise_for_write`.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class WriteErrors:
 
         With `wait`, first wait until the journals of its partition have been sent.
         """
+        # Both calls report a rejection by raising OSError, and only once. Recording it keeps it for the handles.
         try:
             if wait:
                 await self._metadata.sync(ino)

@@ -4,7 +4,7 @@ Every step is a conditional metadata command, so several callers at once, or a c
 
 - `session`: the connection to a file system that all of this work uses.
 - `view`: reads a partition as of one point in time.
-- `policy`: decides which slices of a chunk to rewrite, without I/O. `compactor` rewrites them.
+- `policy`: decides which slices of a chunk to rewrite, and `plans` how, without I/O. `compactor` rewrites them.
 - `garbage`: deletes unlinked files and the objects of removed slices.
 - `trash`: lists and purges deleted files and quota directories. `deletions` finds those that were deleted together,
   and `undelete` restores them.

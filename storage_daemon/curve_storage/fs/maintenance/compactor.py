@@ -41,7 +41,8 @@ from curve_storage.fs.client.cipher import MessageCipher
 from curve_storage.fs.client.data.object_io import SliceStore, encode_object
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.maintenance import policy
-from curve_storage.fs.maintenance.policy import Conditions, NumberedSlice, Plan
+from curve_storage.fs.maintenance.plans import NumberedSlice, Plan
+from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice
 from curve_storage.fs.protocol.requests.compaction import MAX_COMPACTED_SLICES, Compact
@@ -120,7 +121,8 @@ async def chunk_indexes(metadata: MetadataClient, ino: int) -> AsyncIterator[int
 def _may_need_compaction(inode: Inode) -> bool:
     """Return whether a file may have slices to merge, or inline data that must move to the object store."""
     has_had_several_slices = inode.last_slice_seq > 1
-    # A single slice can be inline only if it is this short, and must move only if it ends beyond this offset.
+    # Inline data may stay only within the first INLINE_LIMIT bytes of a file. A single short write at a large offset
+    # leaves a file that stores few enough bytes for them to be inline, but whose size shows that they may lie beyond.
     may_have_to_move = inode.stored_bytes <= INLINE_LIMIT < inode.size
     return has_had_several_slices or may_have_to_move
 

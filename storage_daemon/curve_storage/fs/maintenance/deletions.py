@@ -79,8 +79,8 @@ def _newest_by_path(items: list[TrashItem]) -> dict[PurePosixPath, TrashItem]:
 def _in_restore_order(newest_first: dict[PurePosixPath, TrashItem]) -> list[TrashItem]:
     """Return the items with the quota directories first, and each other directory before the items below its path.
 
-    Otherwise the newest items stay first, so that an interrupted restore leaves no pause that would split the rest of
-    the deletion.
+    Otherwise the newest items stay first. A restored item leaves the trash, so taking items from the middle would open
+    a pause there, and the retry of an interrupted restore would mistake that for the start of the deletion.
     """
     ordered: dict[PurePosixPath, TrashItem] = {}
     for path in newest_first:
@@ -107,9 +107,7 @@ async def find_purged(
     items = select(items, path, last_id)
     start = _find_start(items, max_gap) if first_id is None else _index_of(items, path, first_id)
     first = items[start].entry
-    # The deletion may really have begun this many seconds before its first remaining entry. The item before that one is
-    # known not to belong to it, so it began no earlier than that item.
-    lead_seconds = min(max_gap, _seconds_between(items[start - 1].entry, first)) if start else max_gap
+    lead_seconds = _max_lead_seconds(items, start, max_gap)
     # A quota directory comes back as it was when it was deleted, whatever its own trash has lost.
     whole_quota_dirs = {each.entry.ino for each in items[start:] if each.entry.is_quota_dir}
     found: list[TrashItem] = []
@@ -120,6 +118,17 @@ async def find_purged(
         if (parent := await directories.find(entry.parent)).is_relative_to(path):
             found.append(TrashItem(parent / os.fsdecode(entry.name), entry))
     return found
+
+
+def _max_lead_seconds(items: list[TrashItem], start: int, max_gap: float) -> float:
+    """Return how long before `items[start]`, the first remaining item of a deletion, a purged entry still counts.
+
+    That is normally `max_gap`. But if the user has named an item at 12:00:30 as the first, and so has excluded the
+    previous one at 12:00:20, the deletion can have begun at most 10 seconds earlier.
+    """
+    if start == 0:
+        return max_gap
+    return min(max_gap, _seconds_between(items[start - 1].entry, items[start].entry))
 
 
 async def _iter_purged(metadata: MetadataClient) -> AsyncIterator[TrashEntry]:

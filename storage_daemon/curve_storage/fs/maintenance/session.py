@@ -2,6 +2,9 @@
 
 The session makes each command run exactly once, and its ID makes the names of new objects unique. It is not registered
 with the MDS, so it is not listed as a mount and does not prevent the deletion of the file system.
+
+Each partition keeps its own record of the session, from the first request that it gets. A *partition_ino* is any inode
+number of a partition, and serves only to address it.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ class MaintenanceSession:
     async def renew(self, partition_ino: int, oldest_object: int = 0) -> None:
         """Keep the maintenance session alive in a partition, and adopt the list of object stores in the reply.
 
+        `oldest_object` is a promise that the session will commit no object with a lower number, so 0 promises nothing.
         Raises CurveError.
         """
         renewal = RenewMaintenance(self.stores.acknowledged_version, oldest_object)
@@ -70,6 +74,7 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
         tasks = TaskSet()
         try:
             tasks.spawn(grant.run_renewals())
+            # The client sends this command ahead of its first request to each partition, to start the session there.
             metadata.registration = RenewMaintenance()
             tasks.spawn(run_for_each_partition(lambda: metadata.used_partition_inos, partial(_keep_alive, session)))
             yield session

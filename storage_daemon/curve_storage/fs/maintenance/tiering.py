@@ -15,7 +15,7 @@ from typing import Final
 
 from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Corruption
-from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance import plans
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor, chunk_indexes, load_chunk
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.requests.stores import ListUnchangedFiles
@@ -51,7 +51,7 @@ async def move_unchanged(
 
     async def move_chunk(ino: int, index: int) -> None:
         while (chunk := await load_chunk(metadata, ino, index)) is not None and chunk.inode.ctime < changed_before:
-            plan = policy.move(_movable_slices(chunk, session.stores.table))
+            plan = plans.move(_movable_slices(chunk, session.stores.table))
             if plan is None or not await compactor.execute(chunk, plan, cold=True):
                 return
             on_moved(plan.rewritten_bytes)
@@ -74,7 +74,7 @@ async def move_unchanged(
         raise damage
 
 
-def _movable_slices(chunk: Chunk, table: StoreTable) -> list[policy.NumberedSlice]:
+def _movable_slices(chunk: Chunk, table: StoreTable) -> list[plans.NumberedSlice]:
     """Return the slices of a chunk whose objects are outside the cold store, and are not borrowed by a clone."""
     movable = []
     for seq, each in chunk.slices:

@@ -139,6 +139,7 @@ async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: R
             if needs_name and not await referrals.assign_name(metadata, command.name, entry.ino):
                 return errno.EEXIST
             refusal = (await metadata.execute(entry.ino, command, expected=ANY_ERRNO)).errno
+    # The command returns its errno, but `assign_name` raises that of a name which the root directory refuses.
     except OSError as invalid_name:
         return invalid_name.errno or errno.EINVAL
     return refusal

@@ -182,6 +182,7 @@ def _block_on_own_journals(
     # The mount sends this command when a journal has been rejected already, and releases that lease only afterwards.
     if isinstance(command, InvalidateInodes):
         return
+    # These include the live leases, which block the command anyway.
     unreleased_lease_ids = session.journals.keys()
     # The lease record serves only to name the holder in the conflict.
     partition.unreleased_leases = dict.fromkeys(unreleased_lease_ids, InodeLease(session_id, quota_dir=0))

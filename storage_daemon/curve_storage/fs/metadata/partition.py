@@ -8,12 +8,23 @@ Reading an inode checks its *write lease*, one mount's temporary, exclusive righ
 mount, identified by its *session* ID, sends those changes later from its *journal*. Each inode stores the ID of its
 last lease, which is live while `PartitionState.leases` has that ID.
 
-Three separate totals are kept for each quota directory:
+Each quota directory has three totals, which answer different questions:
 
-    Total           What it counts                                         Updated by
-    quota usage     the files that have a name or are open                 the operation, with `charge_quota`
-    deleted files   all other files, until garbage collection              `store_inodes` and `delete_inode`
-    space usage     all stored bytes, also overwritten and deleted ones    the same two, and the operation
+    Quota usage     How full is the PVC? It counts files that have a name or are open. Operations call `charge_quota`.
+    Deleted files   Is garbage collection falling behind? It counts all other inodes, and is updated automatically.
+    Space usage     What is in the object store? An inode's part is updated automatically, the rest by `space_change`.
+
+For example, in MiB:
+
+    Event                                        Quota usage   Deleted files   Space usage
+    10 are written, and 4 of them overwritten.   10            0               14
+    The file is deleted and closed.              0             10              14
+    Garbage collection removes the inode.        0             0               14
+    It deletes the objects.                      0             0               0
+
+Free quota can be *promised* to mounts, for changes that they have acknowledged but not sent: as the *share* of a lease,
+or as a *reservation* for writes without one. A request that needs promised space conflicts, and is retried after its
+client has had the promise *recalled*.
 """
 
 from __future__ import annotations
@@ -63,7 +74,7 @@ class KeyReader(Protocol):
 
 # This is control flow rather than a failure: the client retries the request.
 class LeaseConflictError(Exception):
-    """The request is blocked by a lease or a quota reservation, and has changed nothing."""
+    """The request is blocked by a lease or a quota reservation, and has changed nothing. `shared` is a read lease."""
 
     def __init__(self, number: int, lease: InodeLease, ino: int = 0, *, shared: bool = False) -> None:
         self.leased = LeaseConflict(number, lease.session, ino, shared)
@@ -298,9 +309,10 @@ class Partition:
         """Fail if a quota directory would grow although it is in the trash, or has too many deleted files."""
         if quota_dir.in_trash and (size > 0 or files > 0):
             fail(errno.ESTALE)
-        # A write that a mount has already acknowledged must not fail. Under a byte limit, it has a reservation and is
-        # not checked. Without a limit there are no reservations, so any write may be such a one.
-        may_be_refused = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0)
+        # A write that a mount has already acknowledged must not fail. Under a byte limit, it has a reservation
+        # and never gets here. Without a limit there are no reservations to recognize it by, so no write is refused.
+        is_refusable_write = size > 0 and quota_dir.usage.max_bytes > 0
+        may_be_refused = files > 0 or is_refusable_write
         if may_be_refused and self.has_too_much_deleted(quota_dir):
             fail(errno.ENOSPC)
 
@@ -315,6 +327,9 @@ class Partition:
         """Raise if a quota's new usage exceeds its limits, or takes a part that is promised to a mount.
 
         A limit applies only to a figure that has grown, so that a request can always reduce an exceeded quota's usage.
+
+        For example, with a limit of 100, unused shares of 20 and reservations of 10, a new usage of up to 70 passes. Up
+        to 80, the reservations are recalled. Beyond that the leases are. With none left, only more than 100 fails.
         """
         if adds_bytes and usage.bytes > MAX_QUOTA_USAGE:
             fail(errno.ENOSPC)
@@ -334,17 +349,22 @@ class Partition:
 
     # ---- Deleted files
 
-    def _count_deleted(self, inode: Inode, size: int | None) -> None:
-        """Update the totals of unlinked inodes that await garbage collection in the inode's quota directory.
+    def _count_deleted(self, inode: Inode, new_size: int | None) -> None:
+        """Make an inode count among its quota directory's deleted files with `new_size` bytes or, if None, not at all.
 
-        The inode counts there with `size` bytes from now on, or not at all if `size` is None.
+        The inode remembers in `deleted_bytes` what it has added, so that this can be taken back exactly.
         """
-        before = inode.deleted_bytes
-        inode.deleted_bytes = size
-        if size != before and (quota_dir := self.get_quota_dir(inode.quota_dir)) is not None:
-            quota_dir.deleted.bytes += (size or 0) - (before or 0)
-            quota_dir.deleted.files += (size is not None) - (before is not None)
-            self.store_quota_dir(quota_dir)
+        old_size = inode.deleted_bytes
+        inode.deleted_bytes = new_size
+        if new_size == old_size or (quota_dir := self.get_quota_dir(inode.quota_dir)) is None:
+            return
+        if old_size is not None:
+            quota_dir.deleted.bytes -= old_size
+            quota_dir.deleted.files -= 1
+        if new_size is not None:
+            quota_dir.deleted.bytes += new_size
+            quota_dir.deleted.files += 1
+        self.store_quota_dir(quota_dir)
 
     def has_too_much_deleted(self, quota_dir: QuotaDirectory | None) -> bool:
         """Return whether so many deleted files await garbage collection in a quota directory that it may not grow."""
@@ -375,16 +395,14 @@ class Partition:
 
         The change is measured against the inode's stored version, so call this before replacing or deleting that.
         """
-        # `version` counts the changes of the content, and `last_slice_seq` the slices that were ever added.
-        has_content = inode.last_slice_seq > 0 or inode.version > 0 or len(inode.preallocated) > 0
-        # An inode without content, attributes or a link target uses no space. It used none before either, unless its
-        # last attribute has just been removed. Skipping it saves reading its stored version.
-        if has_content or inode.xattr_bytes or inode.target or self.removes_xattrs:
-            change = self.space_change(inode.quota_dir)
-            if not deleted:
-                change.add(inode.space)
-            if (stored := self.peek(inode.ino)) is not None:
-                change.add(stored.space, -1)
+        # This only saves reading the stored version. An inode that has just lost its last attribute did use space.
+        if not _may_use_space(inode) and not self.removes_xattrs:
+            return
+        change = self.space_change(inode.quota_dir)
+        if not deleted:
+            change.add(inode.space)
+        if (stored := self.peek(inode.ino)) is not None:
+            change.add(stored.space, -1)
 
     def _add_space(self, quota_dir: int | None, change: SpaceUsage) -> None:
         """Add to the stored space usage of a quota directory or, with None, to that of the whole partition."""
@@ -424,6 +442,13 @@ class Partition:
         self.space_changes.clear()
         self.put(keys.STATE, encode(self.state))
         return self.keys
+
+
+def _may_use_space(inode: Inode) -> bool:
+    """Return whether an inode has ever had content, or has extended attributes or a link target."""
+    # `version` counts the changes of the content, and `last_slice_seq` the written ranges that were ever added.
+    has_had_content = inode.last_slice_seq > 0 or inode.version > 0 or len(inode.preallocated) > 0
+    return has_had_content or inode.xattr_bytes != 0 or len(inode.target) > 0
 
 
 def _space_key(quota_dir: int | None) -> bytes:

@@ -303,6 +303,7 @@ def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
         # The inode of a referral is in another partition, so the client gets only its number.
         inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
         reply.entries.append(ListedEntry(name, keys.position_of(key), inode))
+        # `query.limit` bounds the number of entries, but the `target` of a symbolic link can make each one large.
         size += len(inode.target)
         if size > _MAX_REPLY_BYTES:
             return reply

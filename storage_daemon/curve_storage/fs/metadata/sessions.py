@@ -11,7 +11,7 @@ current process reports that no such request remains (`RequestHeader.settled`).
 A *session* is the record that a partition keeps for one mount or maintenance process. The *generation* numbers the
 mount's data processes, and a command from a newer one fences all earlier ones. The *partition's clock* counts
 milliseconds, and only commands advance it. A *lease* lets a mount change inodes locally, and send the changes later
-from its *journal*.
+from its *journal*. A *lease conflict* is the reply to a command that must be retried because a lease is in its way.
 
 Sessions also record how long a mount has been out of contact, which of its objects it may still commit, and when it
 last reported its open files. Garbage collection and the search for orphaned objects rely on the last two.
@@ -117,7 +117,15 @@ class MountSession(msgspec.Struct, array_like=True):
         return None
 
     def on_command(self, header: RequestHeader, clock: int) -> bytes | None:
-        """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
+        """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate.
+
+        A reply is cached under one of two keys, so both are tried:
+
+            Key              Holds                                        Answers
+            sequence number  a lease conflict, or a reply to a command    only this same attempt
+                             without a request ID
+            request ID       any other cached reply                       any attempt, even by a later process
+        """
         self._record_arrival(header, clock)
         # Look the command up first, because pruning may remove its reply.
         same_number = self._find_by_number(header)

@@ -56,6 +56,7 @@ class SpaceCheck:
         if not (file_slice.data or may_be_shared) or (inode := read_inode(self._partition, ino)) is None:
             return
         usage = self.usage[inode.quota_dir]
+        # Inline data counts as `inline` if compaction will move it to the object store, and as `small` if it stays.
         if file_slice.is_temporarily_inline:
             usage.inline += file_slice.length
         elif file_slice.data:
@@ -111,6 +112,7 @@ class SpaceCheck:
             yield ino, "a slice that awaits the deletion of its objects has none"
 
     def check_space(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        """Compare a stored usage with the recomputed one."""
         # The key without a number has the sum for the whole partition.
         if key == keys.SPACE:
             ino = ROOT_INO
@@ -121,4 +123,5 @@ class SpaceCheck:
             (ino,) = keys.unpack(key, 1)
             found = self.usage[ino]
         if (recorded := decode_space(value)) != found:
+            # The number 0 stands for the files outside all quota directories, which are reported at the root.
             yield ino or ROOT_INO, f"the space usage is recorded as {recorded}, but is {found}"

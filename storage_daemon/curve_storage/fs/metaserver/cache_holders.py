@@ -14,6 +14,9 @@ runs, which can take seconds on a busy node. A poll therefore also lists two kin
 - *Unfinished*: the mount is still invalidating the inode. Changes of it keep waiting, for up to MAX_WAIT_SECONDS.
 - *Late*: the kernel has only just cached the inode, so the mount holds it for another HOLD_SECONDS.
 
+For example, a mount receives invalidation 7 for inode A, 8 for B, and 9 for A and C. Its next poll has the number 9 and
+lists A as unfinished. That acknowledges only 8, and the commands behind 7 and 9 keep waiting.
+
 Nothing is replicated. For its first HOLD_SECONDS, a new leader assumes that the mounts hold everything. That covers all
 replies of its predecessor, because a mount counts their lifetime from before it sent the request.
 """
@@ -96,6 +99,10 @@ class _Holder:
             return False
         return not self._last_invalidation_of.keys().isdisjoint(change.inos) or self.cached.is_affected(change, now)
 
+    def invalidations_from(self, sender: int) -> list[_Invalidation]:
+        """Return the unacknowledged invalidations that the commands of one session have caused."""
+        return [each for each in self.invalidations.values() if each.sender == sender]
+
     def add(self, invalidation: _Invalidation) -> None:
         self.invalidations[invalidation.number] = invalidation
         self._last_invalidation_of.update(dict.fromkeys(invalidation.change.inos, invalidation.number))
@@ -130,6 +137,17 @@ class _Countdown:
             self._on_zero()
 
 
+def _may_outdate_caches(command: Command, outcome: CommandOutcome, change: Change) -> bool:
+    """Return whether a command may have changed something that another mount's kernel has cached."""
+    if outcome.is_leased:
+        # The inodes are under a *write lease*, one mount's exclusive right to them, so no other has cached them.
+        return False
+    if isinstance(command, Compact):
+        # It changes only where the data is stored, which no kernel knows.
+        return False
+    return bool(change.inos)
+
+
 class CacheHolders:
     """Tracks which mounts may have cached each inode of a partition in their kernels, during one Raft term.
 
@@ -149,6 +167,8 @@ class CacheHolders:
         self._holders: dict[int, _Holder] = {}
         self._polls: dict[int, _Poll] = {}
         self._last_number = 0
+
+    # ---- Replies and commands
 
     def on_answered(self, header: RequestHeader, request: object, reply: Reply) -> None:
         """Record that a mount holds the inodes in a reply, if its kernel may cache that reply (`header.cached`)."""
@@ -173,11 +193,8 @@ class CacheHolders:
         self._record_holds_of_sender(header, command, outcome, change)
         if isinstance(command, EndSession):
             self._stop_waiting_for(sender)
-        # No other mount has cached an inode that is under a write lease, and a compaction changes nothing that a kernel
-        # caches.
-        is_visible = bool(change.inos) and not (outcome.is_leased or isinstance(command, Compact))
-        # A retry changes nothing, but must wait for the invalidations of its first attempt. An administrator has no
-        # session by which retries are recognized, so each of its commands may be one.
+        is_visible = _may_outdate_caches(command, outcome, change)
+        # An administrator has no session by which retries are recognized, so each of its commands may be one.
         may_be_retry = outcome.is_duplicate or not sender
         if not (is_visible or may_be_retry):
             send_reply()
@@ -187,8 +204,9 @@ class CacheHolders:
             # The sender's own kernel is kept up to date by its mount.
             if session == sender:
                 continue
+            # A retry changes nothing, but must not be answered before the invalidations of its first attempt are done.
             if may_be_retry:
-                awaited += [each for each in holder.invalidations.values() if each.sender == sender]
+                awaited += holder.invalidations_from(sender)
             if is_visible and holder.is_affected(change, now):
                 awaited.append(self._notify(session, holder, change, sender))
         self._reply_after(awaited, sender, now, send_reply)
@@ -216,6 +234,7 @@ class CacheHolders:
 
     def _reply_after(self, awaited: list[_Invalidation], sender: int, now: float, reply: Callable[[], None]) -> None:
         """Call `reply` once these invalidations have finished, and the holds from an earlier leader have run out."""
+        # The extra count is for the earlier leader's holds, and keeps the reply from being lost if `awaited` is empty.
         countdown = _Countdown(len(awaited) + 1, reply)
         for invalidation in awaited:
             invalidation.waiting.append(countdown.count_down)
@@ -223,6 +242,8 @@ class CacheHolders:
             asyncio.get_running_loop().call_later(self._inherited_until - now, countdown.count_down)
         else:
             countdown.count_down()
+
+    # ---- Polls
 
     def watch(self, session: int, query: WatchInvalidations, answer: PollCallback) -> None:
         """Register a mount's long poll for cache invalidations, and process its acknowledgement of earlier ones.
@@ -248,18 +269,25 @@ class CacheHolders:
             self._answer_poll(session)
 
     def _acknowledge(self, holder: _Holder, query: WatchInvalidations) -> None:
-        """Finish the invalidations that the holder has carried out, and extend the wait for the others."""
-        unfinished = set(query.unfinished)
+        """Finish the invalidations up to `query.number`, except those of inodes that the mount is still working on."""
+        blocked_inos = set(query.unfinished)
         for invalidation in list(holder.invalidations.values()):
             change = invalidation.change
-            if not (unfinished.isdisjoint(change.inos) and unfinished.isdisjoint(change.names)):
+            # A change lists the inodes whose attributes are stale (`inos`), and those whose names are (`names`).
+            is_blocked = not blocked_inos.isdisjoint(change.inos) or not blocked_inos.isdisjoint(change.names)
+            if is_blocked:
                 # Later invalidations of any of its inodes must wait as well, so that the kernel sees changes in order.
-                unfinished.update(change.inos)
-                invalidation.timer.cancel()
-                expiry = min(holder.until, invalidation.deadline)
-                invalidation.timer = self._expire_at(expiry, holder, invalidation.number)
+                blocked_inos.update(change.inos)
+                self._extend_wait(holder, invalidation)
             elif invalidation.number <= query.number:
                 self._finish(holder, invalidation.number, "acknowledged")
+
+    def _extend_wait(self, holder: _Holder, invalidation: _Invalidation) -> None:
+        """Wait for an invalidation until the mount's renewed holds run out, but not beyond its deadline."""
+        invalidation.timer.cancel()
+        invalidation.timer = self._expire_at(min(holder.until, invalidation.deadline), holder, invalidation.number)
+
+    # ---- Holds and invalidations
 
     def _hold(self, session: int, inos: Collection[int]) -> _Holder:
         """Record that a mount may cache these inodes for the next HOLD_SECONDS, and return its record."""

@@ -30,7 +30,8 @@ class Change:
     """
 
     def __init__(self, outcome: CommandOutcome) -> None:
-        # A key has 8 bytes of partition prefix and the letter for its kind, followed here by the inode number.
+        # The new record of each changed inode, or None if it was deleted. A key has 8 bytes of partition prefix and
+        # the letter for its kind, followed here by the inode number.
         self._encoded = {
             int.from_bytes(key[9:]): value for key, value in outcome.changes.items() if key[8:9] == keys.INODE
         }
@@ -99,6 +100,7 @@ class _EndedLeases:
         # This also avoids decoding the changed inodes in the usual case.
         if not self._held_until:
             return False
+        # An invalidation of an inode's attributes leaves its names cached, so a change of the names always counts.
         in_held_dirs = (ino for ino, dir_ino in change.quota_dirs.items() if now < self._held_until.get(dir_ino, 0.0))
         return any(ino in change.names or ino not in self._invalidated_attributes for ino in in_held_dirs)
 
@@ -113,7 +115,11 @@ class CachedInodes:
         self._holds_everything_until = 0.0
 
     def add(self, inos: Collection[int], until: float) -> None:
-        """Record that the mount holds these inodes until at least this time."""
+        """Record that the mount holds these inodes until at least `until`, which is one interval of `age` from now.
+
+        The sets need no time, because they keep an inode for one to two intervals. If they are full, the mount instead
+        counts as holding every inode until then.
+        """
         if max(len(self._attributes.newer), len(self._names.newer)) < MAX_HELD_INODES:
             self._attributes.newer.update(inos)
             self._names.newer.update(inos)

@@ -203,7 +203,9 @@ class FrozenView:
             self._cursor.seek(key)
 
     def next_batch(self, size: int) -> list[Pair]:
-        """Return the next pairs, about `size` bytes in total. At the end, return an empty list and rewind.
+        """Return the next pairs, about `size` bytes in total. At the end, return an empty list.
+
+        The call after that empty list starts at the first key again.
 
         Raises Aborted if the database has been closed.
         """
@@ -233,6 +235,7 @@ class FrozenView:
                 follows_previous = previous_end is not None and start >= previous_end
                 if not follows_previous or (cursor.valid() and cursor.key() < start):
                     cursor.seek(start)
+                # If `end` is before `start`, the range is empty, but the cursor has still moved to `start`.
                 previous_end = max(start, end)
                 while cursor.valid() and (key := cursor.key()) < end:
                     if size <= 0:

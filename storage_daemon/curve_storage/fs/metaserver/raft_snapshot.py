@@ -70,6 +70,7 @@ def discard(path: Path) -> None:
 
 def make_ready(incoming: Path, target: Path) -> None:
     """Durably rename a received replica to `<group>.ready`, which commits its installation. Raises OSError."""
+    # The present replica will be renamed to `<group>.old`, which fails if an earlier installation has left one.
     discard(target.with_name(target.name + OLD))
     fsync_directory(incoming)
     os.rename(incoming, target.with_name(target.name + READY))

@@ -4,6 +4,13 @@ A metaserver may keep its data on the node's own boot disk, from which the kubel
 The replicas may use such a disk until only the fraction `headroom.MIN_FREE` is free. A healthy node often has less than
 that because of unused container images, so the replicas may always grow by a small *allowance*, counted from their size
 when the disk last had that much free. Once both are used up, the disk *lacks headroom*.
+
+For example, a node's disk of 100 GiB must keep 17 GiB free, and has an allowance of 1 GiB:
+
+    Free      Replicas   Base    Room for growth
+    20 GiB    5 GiB      5 GiB   3 GiB, until 17 GiB are free
+    16 GiB    5.4 GiB    5 GiB   0.6 GiB, the rest of the allowance
+    15.4 GiB  6 GiB      5 GiB   none, so the disk lacks headroom
 """
 
 from __future__ import annotations
@@ -99,7 +106,7 @@ class MetaStore:
     Attributes:
         lacks_headroom: Whether the disk is the node's own, and more metadata would bring it near the eviction of pods.
         pressure: 0 unless the disk is nearly full. It then rises to 100 as the remaining space is used. Under
-            pressure, the quota directories with the most metadata may no longer grow (see `pressure`).
+            pressure, the quota directories with the most metadata may no longer grow (see the module `pressure`).
         is_node_disk: Whether the disk is the node's own.
     """
 
@@ -124,17 +131,26 @@ class MetaStore:
         self.used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
         try:
             free = shutil.disk_usage(self._data).free
-            # While the disk has enough free space, the base follows the replicas' size, so the whole allowance is left.
-            if self.is_node_disk and self.used and headroom.spare_bytes(self._data, headroom.MIN_FREE) > 0:
-                self._base = self.used
-            room = headroom.room_for_database(self._data, self.used - self._base) if self.is_node_disk else free
-            allowance = headroom.allowance(self._data) if self.is_node_disk else MAX_INT64
+            if self.is_node_disk:
+                self._update_base()
+                room = headroom.room_for_database(self._data, growth=self.used - self._base)
+                allowance = headroom.allowance(self._data)
+            else:
+                # The replicas may take all free space, and no allowance limits the margin in `_pressure`.
+                room = free
+                allowance = MAX_INT64
         except OSError as error:
             raise disk_failed(error, self._data) from error
         self.lacks_headroom = self.is_node_disk and not room
         self.full = free < self._reserve or self.lacks_headroom
         self.capacity = self.used + max(0, min(room, free - self._reserve))
         self.pressure = _pressure(self.used, self.capacity, allowance)
+
+    def _update_base(self) -> None:
+        """Let the base follow the replicas' size while the disk has enough free, so the whole allowance is left."""
+        # `used` is 0 until the replicas have been loaded, which must not replace the base from before the restart.
+        if self.used and headroom.spare_bytes(self._data, headroom.MIN_FREE) > 0:
+            self._base = self.used
 
     def usage(self) -> DiskUsage:
         state, message = self._disk.state()

@@ -279,9 +279,11 @@ class FilesystemOperations(Operations):
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
         await self._files.pages.drop_if_stale(inode)
+        # This is true only for the first reply that tells the kernel of another mount's write to an open file.
         is_changed_by_other_mount = self._files.pages.announce_version(inode)
-        # After such a change, the kernel must not miss this reply, or it reads on with its old size and pages. It would
-        # discard the reply if an invalidation of the inode overtook it, and an uncached reply gives no cause for one.
+        # The kernel learns of such a change from this reply, and without it reads on with its old size and pages. It
+        # discards a reply if the inode is invalidated before it has processed that reply. This mount invalidates only
+        # what the kernel may have cached, so forbidding the caching protects the reply.
         if is_changed_by_other_mount or not may_cache:
             caching.is_cacheable = False
         return self._replies.attributes(inode, caching, is_getattr=True)

@@ -81,7 +81,8 @@ class InvalidationPoller:
     async def _poll_once(self, partition_ino: int, state: _PollState) -> None:
         if self._metadata.calls.fatal_error is not None:
             raise StopRepeating
-        # The kernel caches these inodes for longer than the leader assumes, so each poll reminds the leader of them.
+        # The replies about these inodes reached the kernel late, so it caches them for longer than the leader assumes.
+        # Each poll reminds the leader of them.
         late_inos = self._cache.late_inodes(partition_ino)
         may_be_cached = bool(late_inos) or self._now() < self._watch_until[partition_ino]
         if not (may_be_cached or state.tasks):
@@ -101,7 +102,7 @@ class InvalidationPoller:
         """Send one poll, and start to apply the invalidation in its reply."""
         for finished in [task for task in state.tasks if task.done()]:
             del state.tasks[finished]
-            finished.result()
+            finished.result()  # Raises the error of a failed invalidation.
         unfinished = [ino for inos in state.tasks.values() for ino in inos]
         query = WatchInvalidations(term=state.term, number=state.number, unfinished=unfinished, late=late_inos)
         reply = await self._metadata.query_partition(partition_ino, query)
@@ -112,6 +113,7 @@ class InvalidationPoller:
         # The number is 0 if the poll has ended without an invalidation.
         if reply.number:
             state.number = reply.number
+            # Both lists contain inode numbers. `invalidate` removes each one from this set when it is done with it.
             remaining = {*reply.attributes, *reply.names}
             invalidation = self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))
             state.tasks[invalidation] = remaining

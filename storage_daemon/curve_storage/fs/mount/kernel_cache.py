@@ -16,7 +16,9 @@ If the thread ran only at 0.9 s, the kernel would use the reply until 1.6 s. Suc
 are then extended, and the metaserver is asked to keep sending invalidations for its inodes.
 
 The kernel also caches an inode's access control list (ACL), which is an extended attribute. That cache has no timeout
-of its own: the kernel drops an ACL when the inode's attributes have expired and it sends GETATTR.
+of its own: the kernel drops an ACL only when the inode's attributes have expired and it sends GETATTR. If other
+replies, such as that to LOOKUP, kept renewing the attributes, an old ACL could stay forever. For an inode that may have
+an ACL, only the reply to GETATTR is therefore cached.
 """
 
 from __future__ import annotations
@@ -45,17 +47,28 @@ class _SentInode:
     """The last attributes that the kernel has received for an inode. Times are monotonic.
 
     Attributes:
-        until: When the kernel stops using the attributes or the ACL. _NEVER means that there is nothing to invalidate.
+        cached_until: When the kernel stops using the attributes or the ACL, at the latest.
         used_at: When the record was last touched. HOLD_SECONDS later, all that it describes has expired.
         no_xattrs_until: Until when the inode is known to have no extended attributes, unless `had_xattrs` is set.
+        had_xattrs: It has been seen with extended attributes. This is never cleared, because replies can arrive out of
+            order, and overlooking an ACL would make the kernel check only the mode and perhaps grant too much.
         uncached_replies: The number of GETATTR replies that are still not to be cached.
     """
 
     def __init__(self) -> None:
         self.size = 0
-        self.used_at = self.until = self.no_xattrs_until = _NEVER
+        self.used_at = self.cached_until = self.no_xattrs_until = _NEVER
         self.had_xattrs = False
         self.uncached_replies = 0
+
+    @property
+    def was_cacheable(self) -> bool:
+        """Whether the kernel has been allowed to cache anything since the inode's last invalidation began."""
+        return self.cached_until != _NEVER
+
+    def on_invalidation(self) -> None:
+        self.cached_until = self.no_xattrs_until = _NEVER
+        self.uncached_replies = UNCACHED_REPLIES
 
 
 class KernelCache:
@@ -78,7 +91,7 @@ class KernelCache:
         self._pending = PendingReplies(self._now, self._on_late)
         """The replies that the kernel may not have processed yet."""
         self._late_until: dict[int, float] = {}
-        """The inodes of late replies, each with the time until which the kernel may use it."""
+        """The inodes of late replies, each with the time until which it is reported to the metaserver."""
 
     # ---- Replies to the kernel
 
@@ -115,9 +128,9 @@ class KernelCache:
         until = now + HOLD_SECONDS
         for ino in inos:
             self._late_until[ino] = until
-            # _NEVER means that the attributes were not cacheable, or are being invalidated already.
-            if (sent := self._track(ino, now)).until != _NEVER:
-                sent.until = until
+            sent = self._track(ino, now)
+            if sent.was_cacheable:
+                sent.cached_until = until
             self.names.extend(ino, until)
 
     def _track(self, ino: int, now: float) -> _SentInode:
@@ -136,13 +149,11 @@ class KernelCache:
         timeout = self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
-        # `has_no_xattrs` must never hide an ACL, or the kernel would check only the mode and could grant too much. This
-        # reply may be older than one that showed an ACL, so `had_xattrs` is never cleared.
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0
         if timeout:
-            sent.until = now + HOLD_SECONDS
+            sent.cached_until = now + HOLD_SECONDS
             sent.no_xattrs_until = now + timeout
-        # A cached reply to any other request than GETATTR would renew the attributes, and with them an old ACL.
+        # Only GETATTR makes the kernel drop an old ACL, so no other reply may renew the attributes.
         may_have_acl = sent.had_xattrs or inode.ino in self._with_acl
         return 0.0 if may_have_acl and not is_getattr else timeout
 
@@ -175,7 +186,7 @@ class KernelCache:
         after it, when `exists` is known.
         """
         now = self._now()
-        self._track(ino, now).until = now + HOLD_SECONDS
+        self._track(ino, now).cached_until = now + HOLD_SECONDS
         if exists:
             self._with_acl[ino] = None
             if len(self._with_acl) > _MAX_ACL_INODES:
@@ -224,28 +235,33 @@ class KernelCache:
         cached_inos = self._take_cached_attributes(attribute_inos)
         # The other inodes are not in the kernel's cache, so they are done.
         unfinished.intersection_update(cached_inos + name_inos)
-        # A reply that the kernel processes after the invalidation would undo it. Each round therefore takes the inodes
-        # whose earlier replies have all been processed.
-        pending_replies = self._pending.about(unfinished)
         try:
-            while unfinished:
-                processed_inos = await self._pending.wait_for_any(unfinished, pending_replies)
-                for ino in cached_inos:
-                    if ino in processed_inos:
-                        self._files.kernel.invalidate_attributes(ino)
-                await self.names.invalidate([ino for ino in name_inos if ino in processed_inos], changed_at=started)
-                unfinished.difference_update(processed_inos)
+            await self._invalidate_after_replies(cached_inos, name_inos, unfinished, started)
         except OSError:
             # The next attempt must not take these attributes for invalidated.
             for ino in cached_inos:
-                self._track(ino, self._now()).until = self._now() + HOLD_SECONDS
+                self._track(ino, self._now()).cached_until = self._now() + HOLD_SECONDS
             raise
 
     def _take_cached_attributes(self, inos: list[int]) -> list[int]:
         """Return those of the inodes whose attributes the kernel may be using, and record them as invalidated."""
-        cached_inos = [ino for ino in inos if ino in self._inodes and self._now() < self._inodes[ino].until]
+        cached_inos = [ino for ino in inos if ino in self._inodes and self._now() < self._inodes[ino].cached_until]
         for ino in cached_inos:
-            sent = self._inodes[ino]
-            sent.until = sent.no_xattrs_until = _NEVER
-            sent.uncached_replies = UNCACHED_REPLIES
+            self._inodes[ino].on_invalidation()
         return cached_inos
+
+    async def _invalidate_after_replies(
+        self, attribute_inos: list[int], name_inos: list[int], unfinished: set[int], started: float
+    ) -> None:
+        """Invalidate each inode as soon as the kernel has processed the earlier replies about it.
+
+        A reply that the kernel processed after the invalidation would put the old metadata back.
+        """
+        earlier_replies = self._pending.about(unfinished)
+        while unfinished:
+            ready = await self._pending.wait_for_any(unfinished, earlier_replies)
+            for ino in attribute_inos:
+                if ino in ready:
+                    self._files.kernel.invalidate_attributes(ino)
+            await self.names.invalidate([ino for ino in name_inos if ino in ready], changed_at=started)
+            unfinished.difference_update(ready)

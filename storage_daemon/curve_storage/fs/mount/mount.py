@@ -108,7 +108,8 @@ class FilesystemMount:
         # Only a new mount checks the store. A restarted process must resume even while the store is unavailable.
         if not again:
             try:
-                # The other stores are verified on first use, so that their outage does not prevent a mount.
+                # A file system can have several stores. Check only the first that is not for cold data (`regular`). The
+                # others are verified on first use, so that their outage does not prevent a mount.
                 stores = grant.stores(cluster)
                 await stores.check(stores.table.regular[0])
             finally:
@@ -207,8 +208,9 @@ class FilesystemMount:
         filesystem = self._filesystem
         assert filesystem is not None
         filesystem.kernel = session
-        # This process may repeat commands of an earlier one, for FUSE requests that the kernel resends and for
-        # inherited staged writes. The metaservers keep their old replies until the mount reports both as done.
+        # This process may repeat commands of an earlier one, so the metaservers keep their replies until it is
+        # *settled*: it has answered the FUSE requests that the kernel resends (`is_takeover_complete`), and has
+        # committed or dropped the staged writes that it has inherited (`filesystem.settled`).
         self._remote.settled = lambda: session.is_takeover_complete and filesystem.settled
         self._background.start(read_only=self._read_only)
 

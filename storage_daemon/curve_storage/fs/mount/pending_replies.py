@@ -11,6 +11,9 @@ thread has sent another request, has gone to sleep, has exited, or has used more
 A reply allows caching for CACHE_SECONDS, and the metaserver assumes that the kernel has stopped using it after the
 slightly longer HOLD_SECONDS. A reply that is processed so slowly that this may not hold is *late*. The mount then
 asks the metaserver to keep sending invalidations for its inodes.
+
+For example, a thread is found runnable after its reply, with 7.000 s of CPU time. At the next check it is runnable and
+still has 7.000 s, so it has not run, and the reply is pending. At 7.002 s, it has run for long enough.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class KernelReply:
         sent_at: When the reply was sent.
         is_cacheable: Whether the kernel may cache the reply. If not, `kernel_cache` gives it a timeout of 0.
         inos: The inodes that it contains.
-        cpu_time: The thread's CPU seconds when it was first found runnable after the reply.
+        first_cpu_time: The thread's CPU seconds when it was first found runnable after the reply.
     """
 
     def __init__(self, tid: int, since: float, *, is_cacheable: bool) -> None:
@@ -48,7 +51,7 @@ class KernelReply:
         self.since = self.sent_at = since
         self.is_cacheable = is_cacheable
         self.inos: list[int] = []
-        self.cpu_time: float | None = None
+        self.first_cpu_time: float | None = None
 
 
 class PendingReplies:
@@ -83,7 +86,7 @@ class PendingReplies:
         """Report the late replies and forget the processed ones. This repeats itself while any are pending."""
         try:
             for reply in list(self._replies.values()):
-                self._is_pending(reply)  # This does the reporting and the forgetting.
+                self._examine(reply)
         finally:
             self._is_checking = bool(self._replies)
             if self._is_checking:
@@ -97,6 +100,8 @@ class PendingReplies:
         """Wait until the kernel has processed all `replies` about at least one of `inos`, and return those inodes."""
         delay = _FIRST_WAIT_SECONDS
         while True:
+            for each in replies:
+                self._examine(each)
             ready = inos - {ino for reply in replies if self._is_pending(reply) for ino in reply.inos}
             if ready:
                 return ready
@@ -104,19 +109,26 @@ class PendingReplies:
             delay = min(2 * delay, CHECK_SECONDS)
 
     def _is_pending(self, reply: KernelReply) -> bool:
-        """Return whether the kernel may not have processed a reply yet. This also reports it if late, or forgets it."""
-        if self._replies.get(reply.tid) is not reply:
-            return False
+        """Return whether a reply has not been forgotten yet, so that the kernel may still have to process it."""
+        return self._replies.get(reply.tid) is reply
+
+    def _examine(self, reply: KernelReply) -> None:
+        """Report a pending reply if it is late, and forget it if its thread shows that it has been processed."""
+        if not self._is_pending(reply):
+            return
         cpu_time = threads.cpu_time_if_runnable(reply.tid)
-        first_cpu_time = reply.cpu_time
         # This also applies if the reply turns out to be processed, because that may have happened just now.
         if self._now() - reply.sent_at > LATE_SECONDS:
             self._on_late(reply.inos)
-        needed = _CPU_SECONDS_PER_REPLY + len(reply.inos) * _CPU_SECONDS_PER_INODE
-        # None means that the thread is not runnable: it has gone to sleep or has exited.
-        if cpu_time is None or (first_cpu_time is not None and cpu_time - first_cpu_time > needed):
+        if cpu_time is None:
+            # The thread has gone to sleep or has exited, so it must have run.
             del self._replies[reply.tid]
-            return False
-        if first_cpu_time is None:
-            reply.cpu_time = cpu_time
-        return True
+        elif reply.first_cpu_time is None:
+            reply.first_cpu_time = cpu_time
+        elif cpu_time - reply.first_cpu_time > _cpu_seconds_to_process(reply):
+            del self._replies[reply.tid]
+
+
+def _cpu_seconds_to_process(reply: KernelReply) -> float:
+    """Return the CPU time after which a thread is taken to have processed its reply."""
+    return _CPU_SECONDS_PER_REPLY + len(reply.inos) * _CPU_SECONDS_PER_INODE

@@ -8,6 +8,9 @@ could have restored, so an outage of the MDS does not lower it.
     `_reachable_size`        The size that the pool allowed at the last query. The volume is extended only this far.
     `objects.growth_limit`   The reported limit. It usually counts offline disks too, and can then be larger.
                              It is _CANNOT_GROW after the MDS has refused a request.
+
+For example, a volume has 100 GiB and may have 500. Its pool has room for 20 GiB more, and for another 80 once an
+offline disk is back. The reachable size is 120 GiB. The reported limit is 200 GiB, or 120 if the store is almost full.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ log = logs.get("objectserver")
 def reachable_size(size: int, max_size: int, pool: str, pools: pb.ListPoolsReply, *, with_offline: bool = False) -> int:
     """Return the size in bytes to which a volume of `size` bytes can be extended now, or once all disks are online."""
     found = next((each for each in pools.pools if each.name == pool), pb.Pool())
-    # `left` is what the pool can still promise to volumes, and `unused` is what its disks really have free.
+    # `unprovisioned` is what the pool can still promise to volumes, and `unused` is what its disks really have free.
+    # `left_with_offline` is what `left` will be once the offline disks are back, and `offline` is their capacity.
     unprovisioned = max(found.left, found.left_with_offline) if with_offline else found.left
     # An over-provisioned pool promises more than its disks hold, and writes to full disks block instead of failing.
     unused = found.capacity - found.used + (found.offline if with_offline else 0)
@@ -92,10 +96,7 @@ class VolumeGrowth:
         try:
             size = volume.size
             space = await objects.usable_space()
-            # Between refreshes, ask the MDS only if the volume should grow and is believed to be able to. After a
-            # refusal it is not, so the next attempt waits for the refresh.
-            believed_limit = min(self._reachable_size, objects.growth_limit)
-            if now >= self._refresh_at or next_size(size, believed_limit, space) > size:
+            if now >= self._refresh_at or self._is_extension_promising(size, objects, space):
                 self._refresh_at = now + _REFRESH_SECONDS
                 await self._refresh_and_extend(volume, size, pool, objects, space)
         except CurveError as error:
@@ -103,6 +104,14 @@ class VolumeGrowth:
             if not is_outage:
                 objects.growth_limit = _CANNOT_GROW
             log.warning("the object store volume cannot grow; retrying later", volume=volume.path, error=str(error))
+
+    def _is_extension_promising(self, size: int, objects: VolumeObjectStore, space: StoreSpace) -> bool:
+        """Return whether space is short and the last answers of the MDS let the volume grow.
+
+        Only then is it worth asking the MDS before the next refresh. A full pool shows in `_reachable_size`, and a
+        refused request in `growth_limit`.
+        """
+        return next_size(size, min(self._reachable_size, objects.growth_limit), space) > size
 
     async def _refresh_and_extend(
         self, volume: BlockVolume, size: int, pool: str, objects: VolumeObjectStore, space: StoreSpace

@@ -1,5 +1,7 @@
 """Detect where I/O to the store's volume is stalled, and test whether this machine can reach those offsets.
 
+Several object servers share the volume. The *holder* has it attached, and the others are *standbys*.
+
 The holder and a standby run the same test. The volume moves only if the holder fails it and the standby passes it, so a
 fault that affects both (a full pool, a copyset without a majority, an outage of the MDS) causes no takeover.
 """

@@ -308,7 +308,8 @@ async def _refuse_other_marker(store: ObjectStore, content: bytes) -> None:
         found = await store.get(MARKER_NAME, 0, len(content))
     except NotFound:
         return
-    # Each store of a file system has a different marker. An equal one means that this request is a retry.
+    # Each store of a file system has a different marker. Finding this one, or the start of it from an interrupted
+    # write, means that this request is a retry.
     if not content.startswith(found):
         raise InvalidArgument(
             "this object server already is another store of the file system",

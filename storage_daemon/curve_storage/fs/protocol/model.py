@@ -152,25 +152,38 @@ def is_valid_preallocation(ranges: Ranges) -> bool:
 class SpaceUsage(msgspec.Struct, array_like=True):
     """The bytes that a file system or a quota directory stores, by the reason for which they are kept.
 
-    Each byte of file data is in exactly one of these counters:
+    Data that the directory's files have is in exactly one of these counters:
 
-        live       Data that applications can read. In a sparse file, this includes overwritten data until a compaction.
-        hidden     Overwritten or truncated parts of slices, which compaction frees.
-        trash      Data of files that can be restored from the trash.
-        unlinked   Data of deleted files that no mount is known to have open.
-        garbage    Objects of removed slices that await deletion.
-        held       Data that the directory's files no longer have, and that snapshots refer to.
-        lent       Data that the directory's files no longer have, and that only clones refer to.
+        live       Applications can read it. In a sparse file, this includes overwritten data until a compaction.
+        hidden     It is overwritten or truncated, and compaction frees it.
+        trash      Its file can be restored from the trash.
+        unlinked   Its file is deleted, and no mount is known to have it open.
 
-    For example, deleting a file moves its bytes from `live` to `trash`, and purging it moves them to `unlinked`. When
-    its inode is removed they become `garbage`, or `held` if a snapshot refers to them.
+    When a compaction or the removal of the inode takes it from the file, it moves to one of these:
 
-    These describe parts of the same data again. Data that several directories share is charged to one, its *owner*.
+        held       Snapshots still refer to it.
+        lent       Only clones do.
+        garbage    Nothing does, and its objects await deletion.
 
-        shared     Data in the files that this directory owns, and that snapshots or clones refer to as well.
-        borrowed   Data in the files that another directory owns. `total` deducts it.
-        inline     Data that is in the metadata until compaction moves it to the object store.
-        small      Data that stays in the metadata: small files, and inline data that snapshots keep.
+    Data that several directories have is charged only to one, its *owner*. Two *labels* mark parts of the first group:
+
+        shared     This directory owns it, and snapshots or clones refer to it too.
+        borrowed   Another directory owns it, so `total` deducts it.
+
+    For example, for a file of 10 MiB:
+
+        Event                               Directory A                     Its clone B
+        A writes the file.                  live 10, total 10
+        A gets a snapshot.                  live 10, shared 10, total 10
+        B and C are cloned from that.       the same                        live 10, borrowed 10, total 0
+        A's file is removed for good.       held 10, total 10               the same
+        The snapshot is deleted.            lent 10, total 10               the same
+        C is removed, which leaves only B.  total 0                         live 10, total 10
+
+    Two more labels mark the data that is in the metadata instead of the object store:
+
+        inline     Compaction will move it to the object store.
+        small      It stays: small files, and inline data that snapshots keep.
 
     The rest is not file data:
 
@@ -209,11 +222,11 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
     @property
     def held_bytes(self) -> int:
-        """The whole cost of the snapshots: the `held` data, their metadata, and parts of slices that only they need.
+        """The whole cost of the snapshots: the `held` data, their metadata, and the hidden data that they keep.
 
-        A file that has truncated or overwritten only a part of a shared slice still refers to all of it, so that part
-        is not `held`. It is estimated from the totals, and can come out too low by at most `live` bytes. If a file of
-        10 MiB is truncated to 4 MiB after a snapshot, `shared` is 10 MiB and `live` is 4 MiB, which gives 6 MiB.
+        If a file of 10 MiB is truncated to 4 MiB after a snapshot, it still has its slice. The other 6 MiB are thus
+        `hidden` instead of `held`, but only the snapshot needs them. No counter has that figure, so it is estimated as
+        `shared` (10 MiB) minus `live` (4 MiB). Live data that is not shared makes the estimate too low.
         """
         shared_but_not_live = max(0, self.shared - self.live)
         return self.held + self.snapshot_metadata + shared_but_not_live

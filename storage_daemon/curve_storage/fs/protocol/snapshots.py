@@ -81,6 +81,7 @@ class InlineReference(msgspec.Struct, array_like=True, tag=7):
     def to(cls, ino: int, seq: int, file_slice: Slice, index: int = 0) -> InlineReference:
         """Return the reference to an inline slice of a file."""
         digest = hashlib.sha256(file_slice.offset.to_bytes(8) + file_slice.data).digest()
+        # A `Number` must fit into a signed 64-bit integer, so keep 63 bits of the hash.
         return cls(index, ino, file_slice.offset, file_slice.length, seq, int.from_bytes(digest[:8]) >> 1)
 
 

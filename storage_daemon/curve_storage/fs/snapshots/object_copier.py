@@ -128,4 +128,6 @@ class ObjectCopier:
 
 def _open_slice_store(session: MaintenanceSession) -> SliceStore:
     metadata = session.metadata
-    return SliceStore(session.stores, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
+    stall_monitor = StallMonitor(metadata.clock, session.filesystem.name)
+    # The generation counts the restarts of a mount's data process, and this session is no mount.
+    return SliceStore(session.stores, metadata, stall_monitor, generation=0)

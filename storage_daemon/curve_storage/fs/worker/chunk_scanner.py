@@ -22,7 +22,8 @@ from curve_storage.aio.repeat import note_progress
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor, load_chunk
-from curve_storage.fs.maintenance.policy import Conditions, Plan
+from curve_storage.fs.maintenance.plans import Plan
+from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.write_budgets import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
@@ -56,7 +57,8 @@ _log = logs.get("fs-worker")
 class _Examination(NamedTuple):
     """The state in which a chunk was last skipped, and the monotonic time until which that result is used.
 
-    The result also ends when the store has `awaited_space` free bytes.
+    The result also ends when the store has `awaited_space` free bytes. That is MAX_INT64, which is never reached, if
+    the chunk was not skipped for lack of space.
     """
 
     version: int

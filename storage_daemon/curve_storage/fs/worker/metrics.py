@@ -1,4 +1,16 @@
-"""The Prometheus metrics of the maintenance worker. Each has the label `filesystem`."""
+"""The Prometheus metrics of the maintenance worker. Each has the label `filesystem`.
+
+The *state* of stored data is the reason for which it is kept:
+
+    live      Applications can read it.
+    hidden    It is overwritten or truncated, and awaits compaction.
+    pending   It awaits garbage collection.
+    trash     Its file can be restored from the trash.
+    held      Only snapshots (`usage.held`) or clones (`usage.lent`) still refer to it.
+
+The *claim* gauges describe one quota directory each, and have labels that name its PVC. In them, "held" is the whole
+cost of the directory's snapshots, and "allocated" is all other data and metadata that is charged to it.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +76,9 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
     if space.free is not None:
         _CAPACITY.labels(filesystem).set(space.capacity)
         _FREE.labels(filesystem).set(space.free)
-        _USE.labels(filesystem).set((space.capacity - space.free) / max(space.limit, space.capacity, 1))
+        # `capacity` is the present size of the stores, and `limit` the size to which they can grow.
+        largest_size = max(space.limit, space.capacity, 1)
+        _USE.labels(filesystem).set((space.capacity - space.free) / largest_size)
 
 
 def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> None:
@@ -93,7 +107,7 @@ async def record_directories(
             usage.max_bytes,
             usage.files,
             usage.max_files,
-            kept.allocated_bytes(usage.files),
+            kept.allocated_bytes(files=usage.files),
             kept.held_bytes,
             limit_of(usage.max_bytes, directory.labels),
         )

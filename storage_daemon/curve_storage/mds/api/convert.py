@@ -33,7 +33,7 @@ from curve_storage.mds.state.records import (
 )
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.heartbeat import HeartbeatResult
-from curve_storage.mds.topology.metadata_version import MetadataMark
+from curve_storage.mds.topology.metadata_mark import MetadataMark
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport

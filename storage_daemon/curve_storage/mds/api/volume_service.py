@@ -119,7 +119,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             await term.namespace.delete(path, volume, force=request.force, keep_snapshots=request.keep_snapshots)
             with suppress(NotFound):
                 # The volume is in the trash now, unless it was a directory or has been removed already.
-                volume = volume or term.namespace.find_with_deleted(path, 0)[0]
+                if not volume:
+                    # The request has only the path. Of the volumes that were deleted from it, the latest comes first.
+                    volume = term.namespace.find_with_deleted(path, entry_id=0)[0]
                 await term.facts.try_to_record(volume)
                 # The volume is charged for all its segments until it has been measured.
                 await term.meter.measure(volume)

@@ -283,7 +283,9 @@ class FilesystemRegistry:
         """
         async with self.lock:
             record = self._get_ready(filesystem_id)
-            pool = self._context.tables.pools[record.partitions[0][0]].name
+            # The new partitions go to the pool of partition 0.
+            pool_id, _copyset_id = record.partitions[0]
+            pool = self._context.tables.pools[pool_id].name
             copysets = self._place_partitions(pool, record.partitions, count)
             if added := len(copysets) - len(record.partitions):
                 record = replace(record, partitions=copysets, pending_partitions=record.pending_partitions + added)
@@ -299,6 +301,7 @@ class FilesystemRegistry:
                 raise FailedPrecondition(
                     f"cannot activate partition {count - 1}: it is not reserved", where=record.name, todo="Add it again"
                 )
+            # A repeated or delayed call must not deactivate partitions, so the number of pending ones only falls.
             if (pending := len(record.partitions) - count) < record.pending_partitions:
                 await self._context.state.commit(replace(record, pending_partitions=pending))
                 self._context.on_event("filesystem_partitions_added", {"filesystem": record.name, "partitions": count})

@@ -81,6 +81,7 @@ def check_chunkserver(
             f"common cause. Then run `curve chunkserver activate {shell_word(record.id)}`, or if the disk is faulty, "
             f"`curve chunkserver drain {shell_word(record.id)}`",
         )
+    # A failing disk that is still READWRITE gets here only when its failures are too old to count.
     elif failing_disks.is_failing(record) and record.admin != READWRITE:
         yield HealthReason(
             "disk_error",

@@ -105,6 +105,7 @@ async def take_in_passes(ask_all_copysets: Callable[[ClusterInventory], Awaitabl
     """Return the inventory of the first pass that reveals no further doubts. The argument fills in one pass."""
     known = Doubts()
     while True:
+        # The pass adds to `reallocated`, so it gets a copy, which is compared with the original below.
         inventory = ClusterInventory(doubts=Doubts(set(known.reallocated), known.unanswered))
         await ask_all_copysets(inventory)
         after_pass = Doubts(inventory.doubts.reallocated, known.unanswered.union(inventory.unreached))
@@ -171,6 +172,7 @@ def _add_part(tables: Tables, inventory: ClusterInventory, key: CopysetKey, part
     segment_key = (part.volume, first_chunk)
     has_record = _has_usable_record(tables, part, inventory.doubts.unanswered)
 
+    # `generations` lists only the chunks that have been reallocated. The record may be from before that.
     if part.generations:
         traces.generation = max(traces.generation, *(generation for _, generation in part.generations))
         if has_record:

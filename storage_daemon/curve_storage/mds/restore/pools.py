@@ -81,8 +81,10 @@ def _recover_pool(tables: Tables, monitor: ClusterMonitor, copysets: list[Copyse
         replicas=replicas,
         zones=min(zones, replicas),
         copysets=0,
+        # The reports do not show these settings, so they get their defaults: the MDS chooses with how many others a
+        # disk shares copysets, and adds copysets as disks are added.
         scatter_width=0,
-        grows=True,  # The reports do not show this setting, so it gets its default.
+        grows=True,
     )
 
 

@@ -44,7 +44,8 @@ from curve_storage.mds.state.records import (
     RestoreRecord,
 )
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.topology.metadata_version import STAMP, MetadataVersionGuard
+from curve_storage.mds.topology.metadata_stamp import STAMP
+from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
@@ -244,6 +245,8 @@ class RestoreProcedure:
         await context.state.commit_in_batches([*puts, *findings])
         assert tables.cluster is not None
         assert tables.restore is not None
+        # The *stamp* is the version number of the metadata. Chunkservers remember it, which reveals an etcd that has
+        # lost changes. This one is above all from before the restore, and the counter `STAMP` continues after it.
         stamp = counters.choose_stamp(context, self._version_guard.latest)
         # `settled` makes the MDS accept disks with any earlier version. A `restored_ms` of 0 would mean "never".
         cluster = replace(tables.cluster, settled=stamp, restored_ms=max(1, context.now_ms()))

@@ -4,20 +4,26 @@ During a restore of the metadata, the copysets report all segments that a volume
 them is in use. That follows from their *serial numbers*, which increase with each allocation. The volume records the
 serial number of its last rollback (`first_serial`), and each snapshot the range of those that it includes.
 
-For example, a volume gets snapshot 1, with the range 0 to 110. It is rolled back twice, with the serial numbers 120 and
-130. A third rollback, with 140, was still unfinished when the metadata was lost:
-
-    Serial  The segment is...                                Its record
-    100     replaced, but in snapshot 1                      `HeldSegmentRecord` for snapshot 1
-    120     replaced, and in no snapshot                     `HeldSegmentRecord` for no snapshot
-    130     *current*: no finished rollback has replaced it  `SegmentRecord`
-    140     *pending*: from the unfinished rollback          none, until that rollback is repeated
-
-A held segment belongs to the snapshots with a number from `born` up to, but not including, `died`. A clone gets its
-segments in the same way as a rollback.
-
 Between two rollbacks, a position normally gets only one segment. It gets another if an allocation has failed, or if an
-earlier restore had to do without the copysets of the first. Such segments are *rivals*.
+earlier restore had to do without the copysets of the first. Such segments are *rivals*, and the newest with data wins.
+
+For example, a volume gets snapshot 1 with the range 0 to 110, and snapshot 2 with 0 to 120. It is then rolled back with
+the serial numbers 130 and 140. A third rollback, with 150, was still unfinished when the metadata was lost:
+
+    Serial  The segment is...                                It becomes...
+    100     a rival with data, which loses                   held for snapshot 1, which predates the winner
+    105     an empty rival                                   freed
+    115     the newest rival with data, which wins           held for snapshot 2
+    130     replaced, and in no snapshot                     held for no snapshot
+    140     *current*: no finished rollback has replaced it  the volume's segment
+    150     *pending*: from the unfinished rollback          nothing, until that rollback is repeated
+
+A chunk that is allocated again after a restore keeps its ID, and gets a *generation*: a later number from the counter
+of serial numbers. With a chunk of generation 118, segment 100 would count as newer than 115, and win.
+
+A *held* segment belongs to the snapshots with a number from `born` up to, but not including, `died`. After the restore,
+the snapshot cleaner *retires* it, which discards the data that no snapshot includes, and frees it once none includes it
+at all. The chunks of a *freed* segment stay until the volume is removed. A clone gets its segments as a rollback does.
 """
 
 from __future__ import annotations
@@ -71,34 +77,36 @@ class SegmentAssigner:
             elif self._is_current(segment) or self._snapshots.including(serial_of(segment)):
                 used.append(segment)
             else:
-                # It is held for no snapshot. After the restore, the snapshot cleaner discards its data and frees it.
+                # It is held for no snapshot instead of being freed at once, so that the cleaner discards its data.
                 result.records.append(HeldSegmentRecord(segment=segment, died=segment.born))
         for _, rivals in groupby(used, self._period_of):
             self._choose_among(sorted(rivals, key=self._last_allocation), result)
         return result
 
     def _choose_among(self, rivals: list[SegmentRecord], result: Assignment) -> None:
-        """Add the records of rivals, which are given oldest first, to `result`.
-
-        The newest one with data wins or, if none has any, the newest of all. Other rivals are freed if they are empty,
-        and otherwise held.
-        """
+        """Add the records of rivals, which are given oldest first, to `result`."""
         with_data = [each for each in rivals if self._may_have_data(each)]
+        # If all are empty, the newest wins.
         kept = with_data or [rivals[-1]]
         winner = kept[-1]
 
         result.records += [each.as_freed() for each in rivals if each not in kept]
-        for loser, successor in pairwise(kept):
-            # No known rollback has replaced its data, so `retired` keeps the snapshot cleaner from discarding that.
-            died = min(self._death_of(loser), successor.born)
-            result.records.append(HeldSegmentRecord(segment=loser, died=died, retired=True))
-
+        result.records += [self._hold_loser(loser, successor) for loser, successor in pairwise(kept)]
         if self._is_current(winner):
             result.records.append(winner)
             # Unless exactly one rival has data, it is unknown which of them the writer uses.
             result.is_ambiguous |= len(rivals) > 1 and len(with_data) != 1
         else:
             result.records.append(HeldSegmentRecord(segment=winner, died=self._death_of(winner)))
+
+    def _hold_loser(self, loser: SegmentRecord, successor: SegmentRecord) -> HeldSegmentRecord:
+        """Return the record of a rival with data that has lost to `successor`, the next newer one with data."""
+        # A snapshot has only one segment at each position, so the loser must end where its successor begins. In the
+        # module's example, both snapshots have 100 in their ranges, but snapshot 2 gets 115.
+        died = min(self._death_of(loser), successor.born)
+        # No known rollback has replaced its data, so none of that may be discarded. Marking it as retired already makes
+        # the cleaner skip that step. It is freed later with its data intact.
+        return HeldSegmentRecord(segment=loser, died=died, retired=True)
 
     def is_pending(self, segment: SegmentRecord) -> bool:
         """Return whether a segment was allocated by the volume's unfinished clone or rollback."""
@@ -112,11 +120,8 @@ class SegmentAssigner:
         return self._is_current(segment), self._snapshots.period_of(serial_of(segment))
 
     def _last_allocation(self, segment: SegmentRecord) -> int:
-        """Return a number that orders segments by when their chunks were last allocated.
-
-        That is normally the serial number. A chunk that was allocated again after an earlier restore has a
-        *generation* instead, which is a later number from the same counter.
-        """
+        """Return the highest generation of a segment's chunks or, if none has one, its serial number."""
+        # `found` has what each copyset has reported of the segment, with (chunk, generation) pairs.
         parts = self._traces.found.get(segment.first_chunk, {}).values()
         return max((generation for part in parts for _, generation in part.generations), default=serial_of(segment))
 

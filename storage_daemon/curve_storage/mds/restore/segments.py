@@ -9,7 +9,7 @@ and a *serial number*, which increases with each allocation. One index can have 
 because a rollback replaces all of them. Each index is handled on its own:
 
 1. Collect its segments: those that are *recorded* in the backup, and those that were *found* in the copysets without a
-   trusted record.
+   trusted record. A record is not trusted if, for example, an earlier restore may have moved its chunks elsewhere.
 2. Let `segment_assignment` decide for each whether it belongs to the volume, only to its snapshots (it is *held*), or
    to nothing (it is *freed*).
 3. Compare the resulting records with the old ones.
@@ -99,6 +99,7 @@ class SegmentLayout:
         """Return whether the backup knows all of the volume's rollbacks, and all snapshots from before the backup."""
         entry = self._entry
         old = self._tables.entries.get(entry.id)
+        # A rollback sets `pending_clone` when it starts, and `first_serial` when it completes.
         if old is None or (old.first_serial, old.pending_clone) != (entry.first_serial, entry.pending_clone):
             return False
         # The backup can lack a snapshot from before its own time, if an earlier restore skipped the newest facts.
@@ -108,7 +109,8 @@ class SegmentLayout:
     def _are_all_records_reported(self) -> bool:
         """Return whether the copysets report exactly as many segments as were recorded or newly found.
 
-        A segment that is both is counted twice, which normally just causes all indices to be examined.
+        With 10 recorded and 2 found segments, 12 must be reported. With only 11, either a recorded one no longer
+        exists, or one is both recorded and found. The counts cannot tell which, so all indices are then examined.
         """
         volume = self._entry.id
         recorded = len(self._tables.segments_of(volume)) + len(self._tables.held.get(volume, ()))

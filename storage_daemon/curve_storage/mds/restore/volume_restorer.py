@@ -4,9 +4,13 @@
 include its *facts*, the copy of its records that a few copysets, its *homes*, keep. The rules are in `volumes` and
 `segments`, and this module does the I/O.
 
-A copyset is *skipped* if it does not answer and the administrator has chosen to continue without it. A *finding* is a
-record that an administrator must review. A volume's *epoch* is the number by which the copysets reject (*fence*) its
-earlier writers.
+    skipped copyset  It does not answer, and the administrator has chosen to continue without it.
+    found segment    The copysets have it, and the backup has no record of it that can be trusted (`traces.found`).
+    finding          A record that an administrator must review after the restore.
+    epoch            The number by which the copysets reject (*fence*) a volume's earlier writers.
+
+The caller first calls `read_facts`, which stores nothing, and then `store_all`. After an error it repeats both, and
+`tables` then includes whatever the interrupted run has stored.
 """
 
 from __future__ import annotations
@@ -123,23 +127,10 @@ class VolumeRestorer:
         await self._context.state.commit_in_batches(moved)
 
     async def _restore_volume(self, facts: VolumeFacts) -> None:
-        """Store all records of a volume. The entry follows the segments, so that a repeated run looks at them again."""
-        tables = self._context.tables
+        """Work out a volume's segments, path, size and epoch, and store all its records."""
         traces = self._inventory.volumes[facts.entry.id]
         facts.entry = await self._update_from_traces(facts.entry, traces)
-
-        # The layout decides, for each segment index, which allocations in the copysets belong to the volume and its
-        # snapshots. It only collects the records to store and to delete, which `_store_volume` commits.
-        layout = SegmentLayout(
-            tables,
-            facts,
-            traces,
-            has_skipped=self._has_skipped,
-            unreached=self._inventory.unreached if self._has_skipped else (),
-            restored_serial=counters.serial_in_stamp(self._version_guard.latest),
-        )
-        async for index in cooperatively(layout.indices(), 50):
-            layout.place(index)
+        layout = await self._lay_out_segments(facts, traces)
         entry = facts.entry
         if entry.parent != TRASH_ID:
             entry = await self._assign_path(entry, facts.path)
@@ -151,9 +142,27 @@ class VolumeRestorer:
             entry = await self._fence(entry, traces, is_ambiguous=layout.is_ambiguous)
         await self._store_volume(entry, facts, traces, layout)
 
+    async def _lay_out_segments(self, facts: VolumeFacts, traces: VolumeTraces) -> SegmentLayout:
+        """Return which segment records to store (`puts`) and delete (`deletes`) so that they match the copysets."""
+        # Segments are numbered in the order of their allocation. Those below this *serial number* predate the previous
+        # restore, which has encoded it in the version of the metadata (the *stamp*) that the disks report.
+        restored_serial = counters.serial_in_stamp(self._version_guard.latest)
+        layout = SegmentLayout(
+            self._context.tables,
+            facts,
+            traces,
+            has_skipped=self._has_skipped,
+            unreached=self._inventory.unreached if self._has_skipped else (),
+            restored_serial=restored_serial,
+        )
+        async for index in cooperatively(layout.indices(), 50):
+            layout.place(index)
+        return layout
+
     async def _update_from_traces(self, entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
         """Return a volume with the newest snapshot number and data key, and ready to repeat an interrupted clone."""
         context = self._context
+        # The *cut* is the snapshot number and the list of snapshots, as the MDS sends them to the copysets.
         entry = volumes.with_latest_cut(entry, traces, context.next_version)
         entry = volumes.with_latest_key(entry, traces)
         entry = without_lost_key(context, entry, context.tables.entries.get(entry.id))
@@ -174,11 +183,12 @@ class VolumeRestorer:
         - A copyset has seen a higher epoch than the facts have, so there is a writer that the facts do not describe.
         """
         context = self._context
-        # A copyset with the segment of a failed allocation has missed the volume's later epochs.
+        # The copysets of found segments get the epoch even if it does not change. Such a segment may be left from a
+        # failed allocation, which the MDS never recorded, so that it has not sent the later epochs there.
         copysets = {key for parts in traces.found.values() for key in parts}
         if self._has_skipped or is_ambiguous or traces.epoch > entry.epoch:
             entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
-            # A new epoch must reach every copyset that has a segment of the volume or of one of its snapshots.
+            # A new epoch must reach every copyset that has a segment of the volume or of its snapshots (*layers*).
             copysets.update(context.tables.copysets_with_layers(entry.id))
             context.on_event("volume_fenced", {"volume": entry.id, "epoch": entry.epoch})
         # Epoch 1 is the first, so it has no earlier writer to fence.
@@ -205,24 +215,39 @@ class VolumeRestorer:
         volume = entry.id
         # If `_fence` has started a new epoch, the sessions of the old one are dropped.
         writers = [each for each in facts.writers if each.epoch == entry.epoch]
-        records = [entry, *facts.snapshots, *writers, self._rebuild_home(volume, traces)]
-        new_keys = {each.key for each in records}
-        recorded: list[EtcdRecord] = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
+        records: list[EtcdRecord] = [entry, *facts.snapshots, *writers, self._rebuild_home(volume, traces)]
+        obsolete = self._obsolete_records(volume, kept=records)
 
-        # A segment is *incomplete* if some of its chunks may be in a skipped copyset. Its record then names a
-        # substitute copyset that does not have those chunks, and a `data_skipped` finding keeps clients away from it.
-        # The finding must exist for as long as such a record does, so a new one is stored before the segments, and an
-        # old one is deleted after them. A segment that an earlier restore left incomplete remains so, unless this
-        # restore has found and examined it again.
-        earlier = restore_findings.incomplete_segments(tables, volume)
-        incomplete = (layout.incomplete | earlier.difference(traces.found)) if self._has_skipped else set()
+        # The finding keeps clients away from incomplete segments, so it is stored before them and deleted after them.
+        incomplete = self._incomplete_segments(volume, traces, layout)
         if incomplete and not traces.deleted:
             await context.state.commit(restore_findings.data_skipped(volume, facts.path or str(volume), incomplete))
-        elif earlier:
-            recorded.append(tables.findings[restore_findings.DATA_SKIPPED, volume])
+        elif restore_findings.incomplete_segments(tables, volume):
+            obsolete.append(tables.findings[restore_findings.DATA_SKIPPED, volume])
+
+        # The entry must follow the segments. The layout examines all old segment records if the stored entry lacks a
+        # rollback that the facts have. With the new entry stored, a repeated run could leave them uncorrected.
         await delete_in_batches(context, layout.deletes)
         await context.state.commit_in_batches([*layout.puts, *(each for each in records if tables.find(each) != each)])
-        await delete_in_batches(context, [each for each in recorded if each.key not in new_keys])
+        await delete_in_batches(context, obsolete)
+
+    def _obsolete_records(self, volume: int, *, kept: list[EtcdRecord]) -> list[EtcdRecord]:
+        """Return the stored snapshots and sessions of a volume that are not among `kept`."""
+        tables = self._context.tables
+        kept_keys = {each.key for each in kept}
+        stored: list[EtcdRecord] = [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()]
+        return [each for each in stored if each.key not in kept_keys]
+
+    def _incomplete_segments(self, volume: int, traces: VolumeTraces, layout: SegmentLayout) -> set[int]:
+        """Return the first chunk of each segment that may have chunks in a skipped copyset.
+
+        The record of such a segment names a substitute copyset, which does not have those chunks.
+        """
+        if not self._has_skipped:
+            return set()
+        # A segment that an earlier restore has left incomplete remains so, unless this one has examined it again.
+        earlier = restore_findings.incomplete_segments(self._context.tables, volume)
+        return layout.incomplete | earlier.difference(traces.found)
 
     async def _assign_path(self, entry: EntryRecord, path: str) -> EntryRecord:
         """Return the volume placed at `path` or, if that is empty or taken, in /lost+found with a finding."""

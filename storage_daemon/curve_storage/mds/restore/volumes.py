@@ -135,7 +135,9 @@ def with_latest_key(entry: EntryRecord, traces: VolumeTraces) -> EntryRecord:
     if entry.data_key is None or not outdated:
         return entry
     # `previous` is that mark: the fingerprint of the master key that a restore from the outdated copy would need.
-    previous = key_records.decode(max(outdated)).fingerprint.hex()
+    # It has room for only one, even if the copysets have several outdated versions.
+    newest_outdated = max(outdated)
+    previous = key_records.decode(newest_outdated).fingerprint.hex()
     return replace(entry, data_key=replace(entry.data_key, previous=previous))
 
 

@@ -61,6 +61,7 @@ def _count_leaders(view: ClusterView, transfers: list[Step]) -> dict[int, dict[i
     for step in transfers:
         pool_id, _ = step.copyset
         count = counts.setdefault(pool_id, {})
+        # `leader` is 0 unless the leader is online, so it has been counted above.
         if former := view.groups[step.copyset].leader:
             count[former] -= 1
         count[step.target] = count.get(step.target, 0) + 1
@@ -149,13 +150,20 @@ def _without_chain(view: ClusterView, count: dict[int, int], source: int, reache
 
 def _rank_sources(view: ClusterView, pool: int, count: dict[int, int]) -> tuple[list[int], int]:
     """Return the chunkservers with the most urgent source last, and the fewest leaders of one that could take more."""
-    # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
-    sources = sorted(count, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
+
+    def urgency(node: int) -> tuple[bool, int, int]:
+        # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
+        must_give_up = not _may_keep_leaders(view, node) and count[node] > 0
+        # The lowest ID wins a tie.
+        return must_give_up, count[node], -node
+
+    sources = sorted(count, key=urgency)
     # Only chunkservers that could accept a leader count as targets. Counting another, such as a small disk that leads
     # all of its few copysets (`load` is their number), would make every run search all copysets in vain.
     most = max(count.values(), default=0)
-    low = sorted((led, node) for node, led in count.items() if led <= most - 2 and led < view.load[node])
-    fewest_on_target = next((led for led, node in low if _can_take(view, pool, node)), most)
+    targets = sorted((led, node) for node, led in count.items() if led <= most - 2 and led < view.load[node])
+    # Without any target, the result is `most`, with which every source counts as balanced.
+    fewest_on_target = next((led for led, node in targets if _can_take(view, pool, node)), most)
     return sources, fewest_on_target
 
 
@@ -217,7 +225,8 @@ def _can_lead(view: ClusterView, group: CopysetView, member: int) -> bool:
     return (
         _may_keep_leaders(view, member)
         and view.nodes[member].warmed_up
+        # Their replica is corrupt or missing.
         and member not in group.lost
-        # A client's I/O would stall until leadership moved to a member that it can reach.
+        # These lag behind, are halted or cannot be reached by a client, whose I/O would stall under such a leader.
         and member not in group.unreached
     )

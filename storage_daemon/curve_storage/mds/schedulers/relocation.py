@@ -97,6 +97,7 @@ def spread(view: ClusterView) -> list[Step]:
             continue
         member = _members_sharing_zone(view, group)[0]
         target = choose_target(view, group, [m for m in group.members if m != member])
+        # Gaining a zone must not leave the copyset on fewer machines.
         if not target or not keeps_servers(view, group, member, target):
             continue
         # `choose_target` may settle for a zone that the copyset already uses, which would gain nothing here.

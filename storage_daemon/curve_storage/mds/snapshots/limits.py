@@ -69,16 +69,22 @@ class SnapshotLimits:
         totals = self._space.ledger.totals(entry.pool, tenant)
         # `totals.limit` is the sum of the limits of the tenant's existing volumes.
         if totals.retained > totals.limit:
+            # A tenant has the form "namespace NAME" or "owner NAME".
+            tenant_kind = tenant.split()[0]
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone of {name}: the snapshots of the deleted volumes of its "
-                f"{tenant.split()[0]} hold {format_size(totals.retained)}, and {snapshot_space.PARAMETER} allows "
+                f"{tenant_kind} hold {format_size(totals.retained)}, and {snapshot_space.PARAMETER} allows "
                 f"{format_size(totals.limit)} for the existing ones",
                 where=name,
                 todo="Delete snapshots of the deleted PVCs or volumes. `curve snapshot list --all` lists them",
             )
 
     def _check_pool(self, entry: EntryRecord, name: str, held: int) -> None:
-        """Stop the growth of a volume's snapshots before they take space that other volumes have been promised."""
+        """Stop the growth of a volume's snapshots before they take space that other volumes have been promised.
+
+        A snapshot costs nothing at first. Its space grows with later overwrites, which the pool does not admit one by
+        one. A volume is therefore stopped early, once it holds more than the pool has left.
+        """
         if held and held > (left := self._space.unprovisioned_bytes(entry.pool)):
             raise SnapshotSpaceFull(
                 f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, which is more "

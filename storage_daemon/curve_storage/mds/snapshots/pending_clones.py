@@ -134,8 +134,8 @@ class PendingClones:
             requests = _clone_requests(volume, pending, (sources[index] for index in indices))
             await self._caller.request_all(MessageType.CLONE, requests, timeout)
         # A restore of the metadata that interrupts the operation may go on without a copyset, and assign its chunks to
-        # others. If it returns, those chunks exist twice. The restore has therefore set `pending.generation`, and all
-        # chunks are allocated again with that rank, which makes them the valid ones.
+        # others. If it returns, those chunks exist twice. The one with the higher *generation* is valid. The
+        # restore has therefore raised `pending.generation` from 0, and all chunks are allocated again with it.
         was_restored = pending.generation > 0
         to_allocate = (segments[index] for index in segments if was_restored or index not in sources)
         await self._allocations.announce(volume, to_allocate, timeout, generation=pending.generation)

@@ -271,6 +271,7 @@ class Snapshots:
         tables = self._tables
         volumes = [each.volume for each in snapshots]
         async with context.locks.hold(*volumes):
+            # Skip a snapshot whose record has changed or gone since the caller read it without the lock.
             present = [each for each in snapshots if tables.find(each) == each]
             for snapshot in present:
                 if standby.POINT_LABEL in snapshot.labels and not by_replication:

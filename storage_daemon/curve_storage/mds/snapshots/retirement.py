@@ -12,6 +12,9 @@ A rollback gives the volume new segments, but its snapshots still need the old o
 A volume that is *purged* (deleted permanently, with the status DELETING) remains while snapshots or clones need it. All
 of its segments are then retired, which `EntryRecord.retired` records. Once nothing needs the volume, it is *removable*,
 and is left to the garbage collector.
+
+`EntryRecord.pending_clone` is set while a clone or a rollback has not yet given the volume all of its new segments.
+Nothing is retired while it is set.
 """
 
 from __future__ import annotations
@@ -75,9 +78,11 @@ class SegmentRetirement:
                 return
             async for batch in batches(unretired, MAX_CHANGES):
                 await context.state.commit(*(replace(each, retired=True) for each in batch))
-            # A copyset drops a deleted snapshot's data when it receives the volume's new list of snapshots, the *cut*.
-            # No cut is sent for the sake of a freed segment, so segments are freed only after the latest was sent.
-            if entry.sent_cut_version == entry.cut_version:
+            # A copyset drops a deleted snapshot's data only when it receives the volume's new list of snapshots, the
+            # *cut*. Cuts go to the copysets of current and held segments, but not to those of freed ones. If a segment
+            # were freed before the cut had arrived, its copysets could miss the cut and keep that data.
+            has_sent_latest_cut = entry.sent_cut_version == entry.cut_version
+            if has_sent_latest_cut:
                 await self._free_unused(volume)
 
     async def _free_unused(self, volume: int) -> None:

@@ -58,14 +58,18 @@ class Rollbacks:
         # If a restore of the metadata has skipped unreachable copysets, the volume's records may lack segments.
         restore_findings.check_nothing_skipped(self._tables, "roll back the volume")
         async with self._context.locks.hold(volume):
-            is_retry = bool(request_id) and request_id == self._namespace.find_volume("", volume).rollback_id
+            is_retry = bool(request_id) and request_id == self._find_volume(volume).rollback_id
             if not is_retry:
                 entry = self._namespace.find_complete_volume(volume)
-                snapshot = self._snapshots.find("", volume, sn)
+                snapshot = self._snapshots.find(path="", entry_id=volume, sn=sn)
                 self._check_may_roll_back(entry, holder)
                 await self._commit(entry, snapshot, request_id)
         await self._pending_clones.complete(volume, timeout)
-        return self._namespace.find_volume("", volume)
+        return self._find_volume(volume)
+
+    def _find_volume(self, volume: int) -> EntryRecord:
+        """Return a volume by its ID, which makes its path unnecessary."""
+        return self._namespace.find_volume(path="", entry_id=volume)
 
     def _check_may_roll_back(self, entry: EntryRecord, holder: ReplicationHolder | None) -> None:
         where = self._tables.path(entry)

@@ -14,7 +14,8 @@ version are preserved when a record is rewritten. Data that must stop an older v
 table.
 
 Many fields exist only for a *restore*, which rebuilds these records from a backup of etcd and from what the copysets
-hold. It *skips* the copysets that do not answer, if the administrator tells it to.
+hold. It *skips* the copysets that do not answer, if the administrator tells it to. The *instant restore* of one volume
+from its backup (`PendingRestore`) is unrelated.
 """
 
 from __future__ import annotations
@@ -79,7 +80,9 @@ class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
 # message, the *cut*.
 #
 # Every allocation of a segment gets a higher *serial number*, which is the leading part of its chunk IDs. A clone or
-# rollback gives a volume new segments, all with one serial number. For example, with small numbers:
+# rollback gives a volume new segments, all with one serial number. A segment is *born* at the volume's `sn` when it is
+# allocated, and *dies* at the `sn` when it is replaced. The snapshots in between include it. For example (neither kind
+# of number is consecutive):
 #
 #   Event                   `sn`  The volume's segment   Other records
 #   A first write           0     serial 100, born 0
@@ -167,8 +170,13 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
 
-    For example, a volume is attached to a node at epoch 5. Machine A opens it for writing, and later machine B, which
-    has the same node name. Now `epoch` is 6, `attach_epoch` is 5, and `hosts` is (A, B).
+    For example, machines A and B have the same node name (real epochs and generations rise in larger steps):
+
+        Event                                   epoch  attach_epoch  generation  hosts
+        The volume is attached to that node.    5      0             0
+        A opens it for writing.                 5      0             1           A
+        A opens it for writing again.           5      0             2           A
+        B opens it for writing.                 6      5             1           A, B
 
     Its snapshots (see `snapshots.taking`):
         sn: The snapshot number that writes must carry. It is 0 unless the volume is a clone or has had a snapshot.
@@ -309,6 +317,8 @@ class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
 class HeldSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     """A segment that a rollback has replaced. It is kept for the snapshots that include it.
 
+    It is first `retired`, and becomes a `FreedSegmentRecord` when the last of those snapshots is gone.
+
     Attributes:
         died: The volume's snapshot number when the segment was replaced.
         retired: The copysets have discarded the data that no snapshot includes.
@@ -354,8 +364,8 @@ class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
         group: The name of the group of snapshots of several volumes with which it was taken, or "".
         flushed: No write from before the snapshot can have remained in a node's cache.
         first_serial, end_serial: For a restore: it includes the segments with first_serial <= serial < end_serial.
-        group_cuts: For a restore: the (volume ID, `sent_cut_version`) that each volume of its group had with its
-            snapshot. A volume that is restored with a lower version lacks that snapshot, so the group is incomplete.
+        group_cuts: For a restore: the (volume ID, `sent_cut_version`) of each volume of its group, just after the group
+            was taken. With (17, 8), a volume 17 that is restored at version 6 lacks its part of the group.
     """
 
     volume: int
@@ -777,36 +787,10 @@ def decode(key: str, value: bytes) -> EtcdRecord:
         Corruption: The value is damaged or belongs to another key.
         NewerVersion: The value is intact, but this version does not know its format or its table.
     """
-
-    def corrupt(why: str) -> Corruption:
-        return Corruption(
-            f"a metadata record in etcd is corrupt: {why}",
-            where=key,
-            todo="The MDS does not serve corrupt metadata. Do not delete the key. Start any etcd members that "
-            "are down, because one may have an intact copy. Otherwise start an empty etcd and restore a "
-            "backup: curve metadata restore FILE",
-        )
-
-    def newer(what: str) -> NewerVersion:
-        return NewerVersion(
-            f"the metadata in etcd contains {what}, which this version of the MDS does not support",
-            where=key,
-            todo="Run the version of the MDS that wrote it, or a newer one. Do not modify the key",
-        )
-
+    body = _open_envelope(key, value)
     table = key.removeprefix(PREFIX).split("/", 1)[0]
-    if len(value) < _ENVELOPE.size:
-        raise corrupt(f"the value is only {len(value)} bytes long, shorter than a record header")
-    magic, version, crc = _ENVELOPE.unpack_from(value)
-    if magic != _MAGIC:
-        raise corrupt("the magic byte is wrong")
-    body = memoryview(value)[_ENVELOPE.size :]
-    if _checksum(version, key, body) != crc:
-        raise corrupt("the checksum does not match")
-    if version != _VERSION:
-        raise newer(f"a record of format {version}")
     if table not in _decoders:
-        raise newer(f"a table {table!r}")
+        raise _newer_error(key, f"a table {table!r}")
     try:
         record: EtcdRecord = _decoders[table].decode(body)
         # Fields are never removed, so only a record with more of them can have unknown ones. This test spares all
@@ -816,8 +800,42 @@ def decode(key: str, value: bytes) -> EtcdRecord:
             every = msgspec.msgpack.decode(body)
             record = msgspec.structs.replace(record, newer={k: v for k, v in every.items() if k not in known})
     except msgspec.MsgspecError as error:
+        # A volume property that only a newer version knows also fails to decode, but is not corruption.
         volume_properties.raise_if_newer(error, key)
-        raise corrupt(str(error)) from error
+        raise _corrupt_error(key, str(error)) from error
     if record.key != key:
-        raise corrupt(f"the record is stored under the wrong etcd key; it belongs to the key {record.key}")
+        raise _corrupt_error(key, f"the record is stored under the wrong etcd key; it belongs to the key {record.key}")
     return record
+
+
+def _open_envelope(key: str, value: bytes) -> memoryview:
+    """Verify the header of an etcd value, and return the encoded fields that follow it."""
+    if len(value) < _ENVELOPE.size:
+        raise _corrupt_error(key, f"the value is only {len(value)} bytes long, shorter than a record header")
+    magic, version, crc = _ENVELOPE.unpack_from(value)
+    if magic != _MAGIC:
+        raise _corrupt_error(key, "the magic byte is wrong")
+    body = memoryview(value)[_ENVELOPE.size :]
+    if _checksum(version, key, body) != crc:
+        raise _corrupt_error(key, "the checksum does not match")
+    if version != _VERSION:
+        raise _newer_error(key, f"a record of format {version}")
+    return body
+
+
+def _corrupt_error(key: str, why: str) -> Corruption:
+    return Corruption(
+        f"a metadata record in etcd is corrupt: {why}",
+        where=key,
+        todo="The MDS does not serve corrupt metadata. Do not delete the key. Start any etcd members that "
+        "are down, because one may have an intact copy. Otherwise start an empty etcd and restore a "
+        "backup: curve metadata restore FILE",
+    )
+
+
+def _newer_error(key: str, what: str) -> NewerVersion:
+    return NewerVersion(
+        f"the metadata in etcd contains {what}, which this version of the MDS does not support",
+        where=key,
+        todo="Run the version of the MDS that wrote it, or a newer one. Do not modify the key",
+    )

@@ -141,7 +141,8 @@ class StandbyTables:
     async def _load(self) -> None:
         marker = await _mark(self._write)
         tables = Tables()
-        # A restore that begins after the marker is noticed when catching up.
+        # Keep no copy while a backup is being loaded. This checks the present state before any record is decoded, and
+        # the loop checks the state at the marker. A restore that begins later is noticed when catching up.
         restore = await self._client.get(_RESTORE_KEY)
         if restore is not None and is_partial_backup(restore.value):
             return
@@ -179,6 +180,7 @@ class StandbyTables:
         log.info("discarding this standby's copy of the metadata; it will be loaded again", reason=str(reason))
 
     async def _read_changes(self, first: _Marker, last: _Marker) -> tuple[list[Change], _Marker]:
+        """Try `_read_stream` with growing timeouts. After each failure, the client moves to another etcd member."""
         if last.revision <= first.revision:
             raise Aborted("etcd was restored from a backup")
         for timeout in _REPLY_TIMEOUTS_SECONDS[:-1]:

@@ -285,11 +285,14 @@ class Tables:
                     self.changed_volumes.add(record.id)
 
     def remove(self, record: EtcdRecord) -> None:
+        """Remove a record, and update all indices."""
         self._note_change(record)
+        # Without its entry, a volume no longer counts as deleted, so nor do any segments that it still has.
         if isinstance(record, EntryRecord) and _is_deleted(record):
             self._count_deleted(self.segments_of(record.id).count_chunks().items(), -1)
         self._unindex(record)
         if isinstance(record, EntryRecord):
+            # `_note_change` has queued the entry, but a removed one has no facts left to record.
             self.changed_facts.discard(record.id)
 
     def _unindex(self, record: EtcdRecord) -> None:

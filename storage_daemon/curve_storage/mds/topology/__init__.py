@@ -11,7 +11,7 @@ pool that has lost a disk, with its volumes.
 The membership of a copyset is decided by its Raft group, and the record in etcd follows what the group's leader
 reports (`memberships`).
 
-The other modules are safety checks: `metadata_version` and `confirmation` detect outdated metadata, `disk_rollback`
-detects outdated disks, `pending_moves` prevents premature retirement, and `isolated_leaders` replaces unreachable
-leaders.
+The other modules are safety checks: `metadata_version` detects outdated metadata, with `metadata_stamp`,
+`metadata_mark` and `confirmation`. `disk_rollback` detects outdated disks, `pending_moves` prevents premature
+retirement, and `isolated_leaders` replaces unreachable leaders.
 """

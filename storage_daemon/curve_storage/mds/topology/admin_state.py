@@ -111,7 +111,8 @@ class AdminStates:
                 where=record.address,
                 todo=f"Start it. If its disk is permanently lost: curve pool abandon {shell_word(record.pool)}",
             )
-        view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
+        # Running moves (`steps`) and the limit on concurrent copies (`per_node`) only delay a drain, and are ignored.
+        view = build_view(context.tables, context.monitor, steps={}, now=now, per_node=1)
         immovable = relocation.find_immovable(view, record.id)
         if not immovable:
             return

@@ -19,7 +19,8 @@ from curve_storage.mds.state.records import ChunkServerRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import memberships
 from curve_storage.mds.topology.admin_state import AdminStates
-from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
+from curve_storage.mds.topology.metadata_mark import NO_MARK, MetadataMark
+from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.topology.orders import Order, OrderPlanner
 from curve_storage.mds.topology.registry import TopologyRegistry
 from curve_storage.mds.view.builder import RETIRED
@@ -160,8 +161,11 @@ class HeartbeatHandler:
         changing.update(context.operations.by_target.get(chunkserver, ()))
         # If none of these has changed, the chunkserver has the addresses already.
         versions = (
-            context.tables.versions[chunkserver], state.version, context.tables.address_version, frozenset(changing)
-        )  # fmt: skip
+            context.tables.versions[chunkserver],  # Counts changes to the recorded members of its copysets.
+            state.version,  # Counts changes to the set of replicas that it reports.
+            context.tables.address_version,  # Counts changes to the address of any chunkserver.
+            frozenset(changing),
+        )
         if versions == state.address_versions and not full:
             return
         state.address_versions = versions

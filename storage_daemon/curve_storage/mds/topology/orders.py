@@ -101,6 +101,7 @@ class OrderPlanner:
                 yield Order(OrderKind.DELETE_COPYSET, key, reported[key].epoch)
             elif unassigned is not None and self._is_stale_replica(chunkserver, reported[key], unassigned):
                 yield Order(OrderKind.REMOVE_REPLICA, key, reported[key].epoch)
+        # Skip this comparison in later heartbeats only if nothing is left to do, because orders must be repeated.
         if reported.keys() == assigned:
             state.reconciled_versions = versions
 
@@ -114,7 +115,7 @@ class OrderPlanner:
         reported = context.monitor.servers[chunkserver].replicas
         for key in context.operations.by_target.get(chunkserver, ()):
             step = context.operations.running[key].step
-            if step.target == chunkserver and step.kind in _ADDS_MEMBER and key not in reported:
+            if step.kind in _ADDS_MEMBER and key not in reported:
                 record = context.tables.copysets[key]
                 yield Order(OrderKind.CREATE, key, record.epoch, members=record.members)
 

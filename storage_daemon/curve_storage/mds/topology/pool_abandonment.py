@@ -163,6 +163,7 @@ async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
     members = context.members_of_pool(pool)
 
     def is_lost(record: ChunkServerRecord) -> bool:
+        # A disk belongs to the pool if it has registered under the pool's kind and name (`place`), or is a member.
         belongs_to_pool = record.place == pool.place or record.id in members
         if record.admin == RETIRED or not belongs_to_pool:
             return False
@@ -172,7 +173,8 @@ async def _retire_lost_disks(context: MdsContext, pool: PoolRecord) -> None:
 
     def retire(record: ChunkServerRecord) -> ChunkServerRecord:
         # A disk that was not being drained may be used again if it returns. None of its data is needed any more, so it
-        # may even be an older copy of itself. Resetting `kept_ms`, its last known age, turns off the check for that.
+        # may even be an older copy of itself. The MDS normally refuses a disk whose age counter is far behind the
+        # recorded `kept_ms`, so that is reset.
         return replace(record, admin=RETIRED, may_return=record.admin == READWRITE, kept_ms=0)
 
     await context.state.commit_in_batches([retire(each) for each in tables.chunkservers.values() if is_lost(each)])

@@ -29,6 +29,7 @@ from curve_storage.model.pool_names import is_local_pool, split_pool_name
 from curve_storage.untrusted import shell_word
 
 DEFAULT_REPLICAS = 3
+_MAX_REPLICAS = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +75,11 @@ class PoolCreation:
             )
         replicas = replicas or (1 if is_local_pool(name) else DEFAULT_REPLICAS)
         zones = zones or replicas
-        if not 1 <= zones <= replicas <= 7:
+        if not 1 <= zones <= replicas <= _MAX_REPLICAS:
             raise InvalidArgument(
                 f"cannot create the pool: {replicas} replicas in {zones} zones are not possible",
                 where=name,
-                todo="Use 1 to 7 replicas, and between 1 and that many zones",
+                todo=f"Use 1 to {_MAX_REPLICAS} replicas, and between 1 and that many zones",
             )
         if copysets > MAX_COPYSETS:
             raise InvalidArgument(
@@ -118,6 +119,7 @@ class PoolCreation:
 
     async def _store_pool(self, request: _PoolRequest, plan: placement.Placement) -> PoolRecord:
         pool = PoolRecord(
+            # Take one ID from the counter in etcd. A larger batch would leave a gap after a change of the leader.
             id=await self._context.state.reserve("pool", batch=1),
             name=request.name,
             replicas=request.replicas,

@@ -35,7 +35,8 @@ from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.topology.disk_rollback import check_not_rolled_back, with_disk_age
-from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
+from curve_storage.mds.topology.metadata_mark import NO_MARK, MetadataMark
+from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import ServerReport
 from curve_storage.model.feature_level import OLDEST
@@ -147,8 +148,8 @@ class TopologyRegistry:
             self._check_may_rejoin(registration)
         self._check_etcd_not_wiped()
         record = await self._create_record(registration)
-        # A new leader serves only after enough disks have confirmed its metadata with their marks. A disk from before a
-        # restore can do that, but a new one has seen no metadata.
+        # A new leader serves only after the marks of enough disks have shown that its metadata is not outdated. The
+        # mark of a disk whose record a restore has lost counts for that. A new disk's mark would prove nothing.
         if not guard.predates_restore(registration.mark):
             guard.exclude_from_confirmation(record.id)
         return record
@@ -298,9 +299,9 @@ class TopologyRegistry:
         if record.confirmed and not (has_moved or is_upgraded or is_resized or kept_ms != record.kept_ms):
             return
         async with self._context.topology_lock:
-            present = self._context.tables.chunkservers[record.id]
+            # Other fields may have changed during the wait for the lock, so start from the latest record.
             changed = msgspec.structs.replace(
-                present,
+                self._context.tables.chunkservers[record.id],
                 confirmed=True,
                 address=address or record.address,
                 capacity=capacity if is_resized else record.capacity,

@@ -19,7 +19,7 @@ class Account(NamedTuple):
     """The pool space that is charged to one volume and its snapshots, in bytes per replica.
 
     Attributes:
-        need: Why the volume's data is kept.
+        need: Why the volume's data is kept: something IN_USE needs it, only the TRASH does, or NONE as it is freed.
         snapshot_need: Why the data of its snapshots is kept.
         charged: What counts against the pool: the size plus `held`, or for a deleted volume what it stores.
         held: What it stores only for its snapshots.
@@ -29,6 +29,7 @@ class Account(NamedTuple):
         limit: The most that `held` should be for an existing volume.
         retained: The part of a deleted volume's `charged` that snapshots and clones in use need. 0 for an estimate.
         excess: By how much an existing volume and its snapshots store more than its size, which may be negative.
+            If an overcommitted pool runs out of space, the writes of the volumes with the largest excess wait first.
         is_estimate: It is deleted, and is charged for all its segments until it has been measured.
     """
 

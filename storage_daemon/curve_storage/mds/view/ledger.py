@@ -13,7 +13,10 @@ and has a clone B of the same size:
     A is deleted, B reads all of A  nothing, because B *inherits* it all   10 GiB
     B has overwritten 3 GiB         the 3 GiB that it now *retains*        10 GiB
 
-If a deleted volume has several clones, only the one that reads the most inherits. It is called the *heir*.
+If a deleted volume has several clones, only the one that reads the most inherits. It is called the *heir*. The rest
+of what snapshots and clones in use need is *retained*, and stays charged to the deleted volume.
+
+`Need` says why data is kept: for something IN_USE, only for the TRASH, or for NONE (it is being freed).
 
 Accounts are computed lazily. A change marks a volume, and the next query computes its account again. If that account
 has changed, the volume's sources are marked in turn.
@@ -48,7 +51,9 @@ class SpaceLedger:
         self._tables = tables
         # The volumes whose accounts must be computed again. The tables add to this same set when records change.
         self._changed = tables.changed_volumes = set(tables.entries)
+        # Its index `readers[source][clone]` has the bytes that each undeleted clone reads from a source.
         self._accounts = Accounts()
+        # A volume `is_awaited` until its usage has been measured in this term, and again after a deletion or recovery.
         self._measurements = Measurements(tables)
         # The volumes that count as purged although their records do not say so yet, and how often each was chosen.
         self._early_purges: Counter[int] = Counter()
@@ -105,26 +110,33 @@ class SpaceLedger:
 
         The MDS chooses from these the volumes that get no more space when an overcommitted pool is nearly full.
 
-        An heir also answers for its deleted source, if both have the same tenant. For clone B in the last row of the
-        module's example:
+        The *excess* is what a volume stores minus its size. An heir and its deleted source count as one volume here.
+        In the last row of the module's example, B stores 3 GiB and A stores 10 GiB, for a volume of 10 GiB:
 
-            The clone's own excess (it stores 3 GiB)  -7 GiB
-            What it still inherits                     7 GiB
-            What the source now retains                3 GiB
-            The excess of both together                3 GiB
+            B's own excess, 3 - 10 GiB                  -7 GiB
+            What A stores, 7 inherited + 3 retained    +10 GiB
+            The excess of both together                  3 GiB
         """
         self.refresh()
         accounts = self._accounts.by_volume
+        # This index omits negative values such as B's, which are therefore taken from the account below.
         excess = dict(self._accounts.excess)
-        for source_id, readers in self._accounts.readers.items():
+        for heir, stored_by_source in self._heirs_with_source_bytes():
+            excess[heir] = excess.get(heir, accounts[heir].excess) + stored_by_source
+        return {volume: size for volume, size in excess.items() if size > 0 and accounts[volume].pool == pool}
+
+    def _heirs_with_source_bytes(self) -> Iterator[tuple[int, int]]:
+        """For each deleted volume that retains data, yield its heir and the bytes that are inherited or retained."""
+        accounts = self._accounts.by_volume
+        for source_id, bytes_by_clone in self._accounts.readers.items():
             source = accounts.get(source_id)
             if source is None or not source.retained:
                 continue
-            inherited, heir = max((size, clone) for clone, size in readers.items())
-            is_same_tenant = accounts[heir].tenant == source.tenant
-            if is_same_tenant and not self._measurements.is_awaited(self._tables.entries[heir]):
-                excess[heir] = excess.get(heir, accounts[heir].excess) + inherited + source.retained
-        return {volume: size for volume, size in excess.items() if size > 0 and accounts[volume].pool == pool}
+            inherited, heir = max((size, clone) for clone, size in bytes_by_clone.items())
+            # A clone answers neither for another tenant's data, nor for figures that are only estimated.
+            if accounts[heir].tenant != source.tenant or self._measurements.is_awaited(self._tables.entries[heir]):
+                continue
+            yield heir, inherited + source.retained
 
     def purged_with(self, volume: int) -> set[int]:
         """Return the deleted volumes to purge in order to reclaim a volume's space: itself and its clones."""
@@ -213,6 +225,7 @@ class SpaceLedger:
         new = None if entry is None or entry.directory else self._compute(entry)
         if new == old:
             return
+        # `shared` has the bytes that it reads from each volume, which may include the sources of its `sources`.
         if old is not None:
             self._accounts.remove(volume)
             self._changed.update(old.sources, old.shared)
@@ -230,11 +243,7 @@ class SpaceLedger:
             charge = charge_deleted(usage, snapshot_need, is_purged=self.is_purged(entry), inherited=inherited)
         else:
             charge = charge_existing(entry.size, usage, snapshot_need, has_clones=any(self._clones_of(entry.id)))
-        deleted_ms = entry.deleted_ms
-        if snapshot_need is Need.TRASH:
-            # The data can be purged only together with the clones, so it is as recent as the last deletion among them.
-            clones = (self._accounts.by_volume[each.id] for each in self._clones_of(entry.id))
-            deleted_ms = max(deleted_ms, *(each.deleted_ms for each in clones))
+        # Until measured, a deleted volume is charged as if all its segments were full, so `retained` is unknown.
         is_estimate = is_deleted and charge.charged > 0 and self._measurements.is_awaited(entry)
         return Account(
             pool=entry.pool,
@@ -244,7 +253,7 @@ class SpaceLedger:
             charged=charge.charged,
             held=usage.held,
             reclaimable=charge.reclaimable,
-            deleted_ms=deleted_ms,
+            deleted_ms=self._last_deletion_ms(entry, snapshot_need),
             sources=frozenset(source for source, _sn in entry.sources) - {entry.id},
             shared={} if is_deleted else self._measurements.shared(entry),
             limit=0 if is_deleted else snapshot_space.limit_of(entry.size, entry.labels),
@@ -252,6 +261,13 @@ class SpaceLedger:
             excess=charge.excess,
             is_estimate=is_estimate,
         )
+
+    def _last_deletion_ms(self, entry: EntryRecord, snapshot_need: Need) -> int:
+        """Return when a volume was deleted or, if that is later, the last of the clones that must be purged with it."""
+        if snapshot_need is not Need.TRASH:
+            return entry.deleted_ms
+        clones = (self._accounts.by_volume[each.id] for each in self._clones_of(entry.id))
+        return max(entry.deleted_ms, *(each.deleted_ms for each in clones))
 
     def _snapshot_need(self, entry: EntryRecord) -> Need:
         """Return the strongest need for a volume's snapshots, by users, by the volume itself or by its clones."""

@@ -1,6 +1,10 @@
 """Send cuts: a volume's snapshot number and the complete list of its snapshots.
 
-A copyset keeps the cut with the highest version, so one cut makes up for all earlier ones that were lost.
+A copyset keeps the cut with the highest version, so one cut makes up for all earlier ones that were lost. In the
+volume's record, `cut_version` rises with each change of the cut, and `sent_cut_version` is the version that all its
+copysets are known to have.
+
+The *facts* of a volume are a copy of its metadata in the copysets, from which a restore of the metadata recovers it.
 """
 
 from __future__ import annotations
@@ -25,6 +29,10 @@ class Cut:
     """A volume's current snapshot number and its list of snapshots, as a versioned message for its copysets.
 
     Copysets take and delete snapshots by applying it. See `wire.snapshots.CutRequest`.
+
+    Attributes:
+        sn: The snapshot number that writes must carry from now on. It is greater than all in `live`.
+        live: The numbers of the snapshots that must exist. A copyset deletes all others.
     """
 
     volume: int
@@ -49,6 +57,7 @@ class Cuts:
 
         The caller must hold the volume's lock.
         """
+        # `readable` means that the copysets must keep all the snapshot's data, whether or not users still see it.
         live = [each.sn for each in self._context.tables.snapshots_of(entry.id) if each.readable]
         return Cut(entry.id, entry.cut_version, entry.sn, live)
 
@@ -56,9 +65,11 @@ class Cuts:
         """Send a volume's list of snapshots (its cut) to the given copysets, which take or delete snapshots to match.
 
         If a snapshot was deleted, the caller must first have copied the volume's metadata to the copysets with
-        `FactRecorder`.
+        `FactRecorder`. For a snapshot of a group of volumes, `hold_ms` makes the copysets delay their replies to the
+        volume's writes for that long, or until `release`.
         """
-        # The cut would delete the snapshots that only a skipped copyset has recorded.
+        # A restore of the metadata may have skipped unreachable copysets. A snapshot that only their facts record is
+        # then missing from `cut.live`, so the cut would delete it.
         restore_findings.check_nothing_skipped(self._context.tables, "change the snapshots of a volume")
         requests = {
             key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
@@ -84,6 +95,7 @@ class Cuts:
             cut = self.current(entry)
         # The lock is not held while waiting, so that an unreachable copyset does not block the volume's sessions.
         await self._facts.record(volume, timeout)
+        # These are all the copysets that hold a segment of the volume or of one of its snapshots.
         await self.send(cut, tables.copysets_with_layers(volume), timeout)
         async with context.locks.hold(volume):
             entry = tables.entries.get(volume)

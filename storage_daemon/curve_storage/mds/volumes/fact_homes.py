@@ -52,9 +52,15 @@ class FactHomes:
         return usable
 
     def _are_all_homes_available(self, volume: int, homes: tuple[CopysetKey, ...]) -> bool:
-        # A home can be missing from `homes` because its copyset has no record, or because the restore never saw it.
-        expected = max(COPIES, len(self._tables.homes[volume].copysets))
-        return len(homes) >= expected and all(map(self._is_available, homes))
+        """Return whether every copyset that may have the volume's facts is known and available."""
+        recorded = self._tables.homes[volume].copysets
+        # A volume normally has `COPIES` homes. If fewer are recorded, the restore may have skipped the other one.
+        if len(homes) < COPIES:
+            return False
+        # `homes` leaves out those whose copyset has no record, and which therefore cannot be reached.
+        if len(homes) < len(recorded):
+            return False
+        return all(map(self._is_available, homes))
 
     def _with_new_homes(
         self, entry: EntryRecord, usable: list[CopysetKey], homes: tuple[CopysetKey, ...]

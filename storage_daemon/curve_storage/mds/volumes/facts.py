@@ -118,7 +118,9 @@ class FactRecorder:
         timeout = min(timeout, self._context.config.fence_timeout)
         deadline = clock.monotonic() + timeout
         silent = set[CopysetKey]()
-        for _ in range(math.ceil(timeout / _RETRY_SECONDS)):
+        # The deadline normally ends the loop. This many pauses alone would use up the timeout.
+        max_attempts = math.ceil(timeout / _RETRY_SECONDS)
+        for _ in range(max_attempts):
             # An attempt gets half of the remaining time, which leaves some to try other copysets.
             if await self._attempt(volume, max(_TIMEOUT_SECONDS, (deadline - clock.monotonic()) / 2), silent):
                 return
@@ -214,6 +216,8 @@ class FactRecorder:
 
     async def _attempt(self, volume: int, timeout: float, silent: set[CopysetKey], *, trust_etcd: bool = False) -> bool:
         """Send the facts unless they are recorded, and return whether they are now. Add failed homes to `silent`.
+
+        The homes in `silent` are avoided, so callers pass the same set to each attempt.
 
         The result is also True if there is nothing to record, because the volume or its pool is gone.
 

@@ -1,8 +1,8 @@
 """Remove purged volumes: first their chunks on the chunkservers, then their metadata.
 
-A volume is *purged* when it leaves the trash permanently. It becomes *removable* once it has no snapshots, and no other
-volume shares its data. It keeps its segment records until every copyset has confirmed that the chunks are gone, and
-every step is idempotent.
+A volume is *purged* when it leaves the trash permanently. It becomes *removable* once users see no snapshot of it, and
+no other volume shares its data. Hidden snapshots, such as one that only its own rollback needs, are removed with it. It
+keeps its segment records until every copyset has confirmed that the chunks are gone, and every step is idempotent.
 
 Besides its current segments, a volume may have *held* ones, which a rollback has replaced, and *freed* ones, which
 nothing uses any more. The chunks of all three kinds are deleted.

@@ -120,7 +120,10 @@ class VolumeOpener:
             return self._issue_token(entry, session, data_key)
 
     def _check_presented_epoch(self, entry: EntryRecord, epoch: int, host: str) -> None:
-        """Raise an error unless a client on `host` may open the volume with `epoch`. 0 means the current one."""
+        """Raise an error unless a client on `host` may open the volume with `epoch`.
+
+        0 stands for the current epoch, except on a machine that has been replaced, which must name it explicitly.
+        """
         is_replaced = host in entry.hosts[:-1]
         if is_replaced and epoch < entry.epoch:
             raise Fenced(

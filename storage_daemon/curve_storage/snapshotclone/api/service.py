@@ -60,14 +60,15 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         return await self._authorize(context).catalog.find(request.backup)
 
     async def List(self, request: pb.ListBackupsRequest, context: Any) -> pb.ListBackupsReply:
+        catalog = self._authorize(context, caller_identity.VIEWER).catalog
+        path = request.volume_path
+        labels = dict(request.labels)
+
         def wanted(header: BackupHeader) -> bool:
             has_labels = not labels or labels.items() <= (header.volume_labels | header.labels).items()
             # An unreadable backup has no name, and may have any labels.
             return path in ("", header.volume_path) and (has_labels or not header.name)
 
-        catalog = self._authorize(context, caller_identity.VIEWER).catalog
-        path = request.volume_path
-        labels = dict(request.labels)
         backups, more = await catalog.list_page(wanted, after=request.start_after, name=request.name)
         reply = pb.ListBackupsReply(more=more)
         size = 0
@@ -98,6 +99,10 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         return _describe(manager, task)
 
     async def Fetch(self, request: pb.FetchRequest, context: Any) -> pb.FetchReply:
+        """Ask for a range of a volume that is in use while it is being restored (an *instant* restore).
+
+        The MDS relays this from a node. The caller repeats it until `waiting_for` is empty and the blocks are there.
+        """
         offset = request.chunk * CHUNK_SIZE + request.offset
         restores = self._authorize(context).instant_restores
         return pb.FetchReply(waiting_for=await restores.fetch(request.task, offset, request.length))
@@ -119,6 +124,7 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         return pb.ListTasksReply(tasks=[_describe(manager, task) for task in manager.runner.list_tasks()])
 
     async def Rest(self, request: pb.RestRequest, context: Any) -> pb.RestReply:
+        """Perform an action of the REST interface, and return its JSON reply."""
         reply = await rest_actions.perform(self._authorize(context), request.user, request.parameters)
         return pb.RestReply(json=json.dumps(reply))
 

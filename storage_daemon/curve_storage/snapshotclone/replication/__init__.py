@@ -4,8 +4,10 @@
 replication, a `runner` observes both sites, asks `decide` for the next action, and performs it.
 
 - Decisions, without I/O: `decide`, `role_changes` and `offers` choose one of the `actions` for a `site`.
-- This site: `volumes` reads and marks the volumes and takes points. `membership` adds and retires volumes, `reverting`
-  returns them to a point, and `promotion` changes the role.
+- Timing: `schedule` decides when to take a point and when to poll.
+- This site: `volumes` reads the volumes and takes points, and `site_facts` draws conclusions from them. `holding` marks
+  and releases volumes, and `record_labels` labels them. `membership` adds and retires volumes, `reverting` returns them
+  to a point, and `promotion` changes the role.
 - The other site: `exchange` reads and publishes the states. `sender` and `receiver` move the `blocks` through the
   `bucket`, in the objects that `format` defines.
 - Clients: `status` and `phase` describe the result.

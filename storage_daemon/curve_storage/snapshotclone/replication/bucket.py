@@ -157,9 +157,11 @@ class Bucket:
         others = [each for each in sorted(listed) if each != self._own and _CLUSTER_ID.fullmatch(each)]
         for other in others:
             state = await self._read_state(other)
-            # Prefer a site that names this one as its peer. A new site is not named by anybody yet, so it accepts the
-            # only other site that there is.
-            if state.peer == self._own or len(others) == 1:
+            names_this_site = state.peer == self._own
+            # Nobody names a new site yet, so the only other site is accepted whichever peer it names. If it names a
+            # third cluster, that one has no state in the store, or it would be among `others`.
+            is_only_candidate = len(others) == 1
+            if names_this_site or is_only_candidate:
                 self.peer = other
                 return state
         self.peer = ""

@@ -307,12 +307,11 @@ class ReplicationManager:
         if disk.is_volume_at_risk:
             # The MDS will soon block the volume's writes.
             return True
-        # A replication that is stuck keeps old points, which only grow, so it gives way on a less full disk.
-        is_stuck = runner.idle_intervals > _LATE_INTERVALS
-        is_short = disk.used > (snapshot_space.NEARLY_FULL_DISK if is_stuck else snapshot_space.FULL)
+        if disk.used <= _tolerated_disk_usage(runner):
+            return False
         # Without a point, the next transfer is a full copy. That is justified only if the snapshots can grow because
         # the volume is open, or already hold space. `is_full=True` makes the second case count.
-        return is_short and await snapshot_space.takes_space(self._context, volume_id, is_full=True)
+        return await snapshot_space.takes_space(self._context, volume_id, is_full=True)
 
     async def _free_space(self, runner: Runner, disk: snapshot_space.ShortDisk) -> None:
         """Make a runner delete its points, and take no new ones for a while."""
@@ -331,6 +330,15 @@ class ReplicationManager:
             if self._runners.get(name) is runner:
                 await self._stop(name)
                 self._start(runner)
+
+
+def _tolerated_disk_usage(runner: Runner) -> float:
+    """Return the used fraction of a disk up to which a replication may keep its points.
+
+    A replication that is stuck keeps old points, which only grow, so it gives way before the disk is full.
+    """
+    is_stuck = runner.idle_intervals > _LATE_INTERVALS
+    return snapshot_space.NEARLY_FULL_DISK if is_stuck else snapshot_space.FULL
 
 
 async def _read_records(context: TermContext, restored_ms: int) -> dict[str, Record]:

@@ -22,6 +22,7 @@ from curve_storage.model.pool_names import is_local_pool
 from curve_storage.model.standby_content import Empty, Receiving, Reverting
 from curve_storage.proto import mds_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
+from curve_storage.snapshotclone.replication import holding, record_labels, site_facts
 from curve_storage.snapshotclone.replication.format import OfferedVolume
 from curve_storage.snapshotclone.replication.records import Member
 from curve_storage.snapshotclone.replication.reverting import return_to, revert
@@ -72,11 +73,11 @@ async def _create(local: LocalVolumes, offered: OfferedVolume) -> Member:
         create_parents=True,
     )
     volume = (await local.context.mds.namespace.CreateVolume(request)).volume
-    await local.take_over(volume, Empty())
+    await holding.take_over(local, volume, Empty())
     member = Member(uid=offered.uid, key=offered.key, volume_id=volume.id)
     await local.save(replace(local.record, new_path="").with_members(member))
     # This copies the record into the labels of the volumes, from which it is rebuilt if etcd is lost.
-    await local.synchronize()
+    await record_labels.synchronize(local)
     return member
 
 
@@ -89,7 +90,7 @@ async def _delete_unfinished(local: LocalVolumes) -> None:
 
 
 async def _delete_empty(local: LocalVolumes, volume: Volume) -> None:
-    await local.release_volume(volume)
+    await holding.release_volume(local, volume)
     # The volume has no data for the trash to keep. Without `keep_snapshots`, any snapshot would block the deletion.
     request = mds_pb2.DeleteVolumeRequest(volume=VolumeRef(id=volume.id), force=True, keep_snapshots=True)
     await local.context.mds.namespace.DeleteVolume(request)
@@ -107,24 +108,24 @@ async def retire_others(local: LocalVolumes, remaining_uids: Collection[str]) ->
                 await revert(local, member, points[max(points)] if points else None)
             member = replace(member, has_left=True, is_retained=True)
             await local.save(local.record.with_members(member))
-            await local.synchronize()
+            await record_labels.synchronize(local)
         # This also finishes the members that an interrupted call has recorded as having left.
         if member.has_left and local.content(member) == Empty():
             await _delete_empty(local, local.volumes[member.volume_id])
         elif member.has_left:
-            await local.release([member])
+            await holding.release(local, [member])
 
 
 async def remove(local: LocalVolumes) -> None:
     """Leave the volumes usable and consistent, without points and without labels."""
     if local.record.settings.role == "standby":
         # After an interrupted demotion, the volumes have writes that no snapshot has, so they must not be reverted.
-        if local.all_points and not local.is_demotion_interrupted():
+        if local.all_points and not site_facts.is_demotion_interrupted(local):
             await return_to(local, local.all_points[max(local.all_points)])
         await retire_others(local, ())
-    await local.release(local.record.members)
+    await holding.release(local, local.record.members)
     await local.observe()
     await local.delete_points(local.all_points)
     # Once all members have left, this removes the copies of the record from their labels.
     await local.save(local.record.with_members(*(replace(each, has_left=True) for each in local.record.members)))
-    await local.synchronize()
+    await record_labels.synchronize(local)

@@ -102,6 +102,8 @@ def has_gone_backwards(earlier: State | None, later: State | None) -> bool:
     """
     if not (earlier and later and earlier.head and later.head):
         return False
-    # Compare only the numbers, because the rest of an ID says nothing about the point's age.
+    # A head that loses one of its snapshots becomes `incomplete`, and an older point becomes the head. The state is
+    # current nevertheless.
     newest = later.incomplete or later.head
+    # Compare only the numbers, because the rest of an ID says nothing about the point's age.
     return earlier.id == later.id and newest.number < earlier.head.number

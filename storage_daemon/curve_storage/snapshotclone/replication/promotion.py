@@ -7,7 +7,7 @@ standby volume a *mark* of what it contains. `local` has the volumes, the points
 from __future__ import annotations
 
 from curve_storage.model.standby_content import PointId
-from curve_storage.snapshotclone.replication import membership, reverting
+from curve_storage.snapshotclone.replication import holding, membership, reverting
 from curve_storage.snapshotclone.replication.records import LastPoint
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.telemetry import logs
@@ -41,7 +41,7 @@ async def demote(local: LocalVolumes, number: int) -> None:
     """Take the volumes from their nodes, take a final point with this number, and become a standby."""
     if members := local.record.active.values():
         point = await local.reserve_point(number)
-        await local.take_from_nodes(point)
+        await holding.take_from_nodes(local, point)
         await local.take_point(point, int(local.context.clock.wall() * 1000), members, check_marks=True)
     else:
         # Without volumes there can be no final point. Delete the older ones, so that the other site does not mistake

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, CurveError, NotFound
 from curve_storage.model.standby_content import AtPoint, Empty
-from curve_storage.snapshotclone.replication import blocks, format, membership, reverting
+from curve_storage.snapshotclone.replication import blocks, format, holding, membership, reverting
 from curve_storage.snapshotclone.replication.format import Changes, Damage, Offer, OfferedVolume
 from curve_storage.snapshotclone.replication.records import Member
 from curve_storage.snapshotclone.replication.transfer import Transfer
-from curve_storage.snapshotclone.replication.volumes import Point, make_receiving
+from curve_storage.snapshotclone.replication.volumes import Point
 from curve_storage.snapshotclone.store.repository import UNREADABLE
 
 OBJECTS_PER_MARK = 64
@@ -75,7 +75,7 @@ class Receiver(Transfer):
         # point back, for which there may be neither time nor room.
         is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
         # An earlier attempt that has made progress has prepared the volume already.
-        if (offset := local.find_progress(member, offer.id)) is None:
+        if (offset := holding.find_progress(local, member, offer.id)) is None:
             if not is_replacing:
                 # All replications share the slots, which limit the memory in use.
                 async with self._bucket.store.hold_slot(self._state):
@@ -83,14 +83,14 @@ class Receiver(Transfer):
             offset = 0
         while offered.has_changes and offset < offered.size:
             offset = await self._receive_objects(offer, offered, member, offset, is_replacing=is_replacing)
-        await local.mark(member, AtPoint(offer.point))
+        await holding.mark(local, member, AtPoint(offer.point))
 
     async def _receive_objects(
         self, offer: Offer, offered: OfferedVolume, member: Member, start: int, *, is_replacing: bool
     ) -> int:
         """Mark the volume with the offset `start`, apply up to OBJECTS_PER_MARK objects, and return the next offset."""
         offset = start
-        async with self._local.open_for_writing(member, make_receiving(offer.id, start)) as volume:
+        async with holding.open_for_writing(self._local, member, holding.make_receiving(offer.id, start)) as volume:
             for _ in range(OBJECTS_PER_MARK):
                 async with self._bucket.store.hold_slot(self._state):
                     try:
@@ -99,7 +99,7 @@ class Receiver(Transfer):
                         # Record the progress so far. Otherwise a store that fails more often than once in
                         # OBJECTS_PER_MARK objects would prevent all progress.
                         if offset > start:
-                            await self._local.mark(member, make_receiving(offer.id, offset))
+                            await holding.mark(self._local, member, holding.make_receiving(offer.id, offset))
                         raise
                     size = sum(len(each.data) for each in changes.extents)
                     self._bucket.store.charge(size)

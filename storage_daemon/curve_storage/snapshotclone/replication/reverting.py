@@ -3,8 +3,9 @@
 A *point* is a group of snapshots, one for each volume at the same instant. A *member* is a volume's entry in the
 replication. Its UID identifies it at both sites, and stays the same if the standby has to create the volume again.
 
-The MDS records what each standby volume contains. `local.mark` changes that record, and `local.content` reads it. A
-volume is marked as `Reverting` before the first write, and as `AtPoint` or `Empty` after the last one.
+The MDS records what each standby volume contains. `holding.mark` changes that, and `local.content` reads it. A
+volume is marked as `Reverting` before the first write, and as `AtPoint` or `Empty` after the last one. A volume is
+*held* while it is attached to this replication, and has such a mark only then.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from curve_storage.errors import NoSpace
 from curve_storage.model.standby_content import AtPoint, Empty, Reverting
 from curve_storage.proto import snapshots_pb2
 from curve_storage.proto.mds_pb2 import VolumeRef
-from curve_storage.snapshotclone.replication import blocks
+from curve_storage.snapshotclone.replication import blocks, holding
 from curve_storage.snapshotclone.replication.records import Member
 from curve_storage.snapshotclone.replication.volumes import DIVERGED_LABEL, SITE_LABEL, LocalVolumes, Point
 from curve_storage.snapshotclone.tasks import snapshot_space
@@ -94,14 +95,14 @@ async def _find_without_room(local: LocalVolumes, members: Sequence[Member], poi
 async def _roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
     """Return a volume to a point without taking space. Its next transfer is as large as a full copy."""
     content = Reverting(secrets.token_hex(4))
-    await local.mark(member, content)
+    await holding.mark(local, member, content)
     reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=point.snapshots[member.uid].sn)
     await local.context.mds.snapshots.Rollback(
         snapshots_pb2.RollbackRequest(
             snapshot=reference, request_id=f"revert-{content.nonce}", holder=local.encode_holder(content)
         )
     )
-    await local.mark(member, AtPoint(point.label.id))
+    await holding.mark(local, member, AtPoint(point.label.id))
 
 
 async def revert(local: LocalVolumes, member: Member, point: Point | None) -> None:
@@ -115,7 +116,7 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
         return
     # A snapshot that an interrupted revert has left would keep every block that is overwritten below.
     await local.delete_stray_snapshots()
-    async with local.open_for_writing(member, Reverting(secrets.token_hex(4))) as volume:
+    async with holding.open_for_writing(local, member, Reverting(secrets.token_hex(4))) as volume:
         snapshot = point.snapshots[member.uid] if point else None
         # The snapshot belongs to another volume if this one has been created again since.
         is_own = snapshot is not None and snapshot.volume_id == member.volume_id
@@ -127,13 +128,13 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
                 changes = _list_changes(local, member, snapshot.sn) if is_own else reader.chunks()
                 async for batch in blocks.divide(reader, changes):
                     await blocks.write(volume, await blocks.read(reader, batch))
-    await local.mark(member, content)
+    await holding.mark(local, member, content)
 
 
 async def _list_changes(local: LocalVolumes, member: Member, base_sn: int) -> AsyncIterable[ChunkChange]:
     """Yield a volume's changes since the snapshot `base_sn`.
 
-    Only snapshots can be compared, so this takes a temporary one of the temporary content. It is deleted before any
+    Only snapshots can be compared, so this takes a temporary one of the present content. It is deleted before any
     change is yielded, because it would otherwise keep every block that the caller overwrites. That needs the
     changes in memory, so a large volume is handled in rounds of `_REVERTED_CHUNKS`.
     """

@@ -88,7 +88,8 @@ def _is_final(point: PointId, peer: State) -> bool:
 
 def _promote(site: Site, peer: State | None, head: PointId) -> Action:
     """Return the promotion from `head`, after preserving what is left of a newer point."""
-    # The other site may never return, so it does not matter whether it has the incomplete point.
+    # `has_lost_volume` means that the incomplete point has lost some of its snapshots. The rest have newer data than
+    # the head. They are preserved even if the other site has that point, because that site may never return.
     own = site.state
     if site.has_lost_volume and own.incomplete and own.incomplete not in own.preserved:
         return Preserve(own.incomplete)

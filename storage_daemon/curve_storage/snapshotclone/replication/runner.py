@@ -6,7 +6,10 @@ sender uploads the changes of a point and announces them in its state as an *off
 offer by listing the point in its own state. A *forced* promotion is a failover, which must work without the peer and
 the store.
 
-`local` has this site's volumes, points and stored record. `exchange` has the states that were read and published.
+`local` has this site's volumes, points and stored record. `exchange` has the states that were read and published, this
+site's offer (`uploaded`), and the `damage` that it has found in the peer's offer. If the store cannot be read, the loop
+goes on for the sake of a forced promotion, and `exchange.check_read` raises the error in the actions that need it.
+
 Only the monotonic clock decides when something happens. Wall times are merely reported.
 """
 
@@ -26,17 +29,20 @@ from curve_storage.snapshotclone.replication import (
     actions,
     decide,
     format,
+    holding,
     membership,
-    offers,
     promotion,
+    record_labels,
     records,
     reverting,
+    site_facts,
 )
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.exchange import Exchange
 from curve_storage.snapshotclone.replication.format import Offer, State
 from curve_storage.snapshotclone.replication.receiver import Receiver
 from curve_storage.snapshotclone.replication.records import LastPoint
+from curve_storage.snapshotclone.replication.schedule import PointSchedule, choose_poll_pause
 from curve_storage.snapshotclone.replication.sender import Sender
 from curve_storage.snapshotclone.replication.site import Site
 from curve_storage.snapshotclone.replication.timing import Stopwatch
@@ -45,15 +51,6 @@ from curve_storage.snapshotclone.replication.volumes import LocalVolumes, is_in_
 from curve_storage.snapshotclone.steps.slots import TransferState
 from curve_storage.telemetry import logs
 
-STANDBY_POLL_SECONDS = 3.0
-"""How often a standby reads the peer's state. This adds to the age of each point.
-
-S3 bills for requests, so a site polls faster only while it expects an answer.
-"""
-_PRIMARY_POLL_SECONDS = 15.0
-_EAGER_POLL_SECONDS = 1.0
-_EAGER_SECONDS = 30.0
-"""For this long after an action, a site that expects an answer polls every `_EAGER_POLL_SECONDS`."""
 _OBSERVE_SECONDS = 30.0
 """How often the volumes are read from the MDS if no action has changed them and the role is not changing."""
 _FAILING_SECONDS = 10.0
@@ -83,14 +80,13 @@ class Runner:
         self.is_observed = False
         self.is_removed = False
         self._clock = local.context.clock
+        self._schedule = PointSchedule(self._clock.monotonic)
         self._transfer_state = TransferState(is_urgent=False)
-        # Whether a forced promotion may still try to receive the last offer. It gets one attempt for each `run`.
+        """The priority with which this replication waits for the transfer slots that all tasks share."""
         self._may_try_last_offer = True
-        self._shortage = ""
-        # How long the last point took from being taken to being acknowledged.
-        self._delivery_seconds = 0.0
-        # When this site last began to take a point. -inf makes the next one due at once.
-        self._taken_at = -math.inf
+        """Whether a forced promotion may still try to receive the last offer. It gets one attempt for each `run`."""
+        self._shortage_message = ""
+        # A stopwatch that was never started, or has been expired, reads as infinitely long ago.
         self._since_observed = Stopwatch(self._clock)
         self._since_shortage = Stopwatch(self._clock)
         self._since_action = Stopwatch.started(self._clock)
@@ -105,13 +101,7 @@ class Runner:
 
     @property
     def _seconds_until_due(self) -> float:
-        """The time until the next point, which should reach the standby when the last one is one interval old.
-
-        The point is therefore taken early by the time that the last delivery took, but by at most half an interval.
-        """
-        interval = self.local.record.settings.interval_seconds
-        since_taken = self._clock.monotonic() - self._taken_at
-        return interval - min(self._delivery_seconds, interval / 2) - since_taken
+        return self._schedule.seconds_until_due(self.local.record.settings.interval_seconds)
 
     @property
     def age_seconds(self) -> float:
@@ -132,7 +122,7 @@ class Runner:
     def problem(self) -> str:
         """Why this site has been unable to work for some time, or an empty string."""
         if self.is_short_of_space:
-            return self._shortage
+            return self._shortage_message
         return str(self.error) if self.error and self._since_free_of_errors.seconds >= _FAILING_SECONDS else ""
 
     @property
@@ -144,7 +134,7 @@ class Runner:
 
         It then takes no new ones for SPACE_PAUSE_SECONDS.
         """
-        self._shortage = message
+        self._shortage_message = message
         self._since_shortage.restart()
 
     def describe_site(self) -> Site:
@@ -160,12 +150,12 @@ class Runner:
             desired_role=record.settings.desired_role,
             is_forced=record.settings.is_forced,
             is_deleting=record.settings.is_deleting,
-            busy_points=local.find_busy_points(),
+            busy_points=site_facts.find_busy_points(local),
             is_held=any(map(local.is_held, record.members)),
             is_in_use=any(map(is_in_use, volumes)),
-            is_at_head=local.is_at_newest_point(),
-            is_demotion_interrupted=local.is_demotion_interrupted(),
-            has_lost_volume=local.has_lost_volume(),
+            is_at_head=site_facts.is_at_newest_point(local),
+            is_demotion_interrupted=site_facts.is_demotion_interrupted(local),
+            has_lost_volume=site_facts.has_lost_volume(local),
             is_empty=not volumes,
             is_due=self._seconds_until_due <= 0,
             is_short_of_space=self.is_short_of_space,
@@ -222,7 +212,9 @@ class Runner:
 
         def choose_pause() -> float:
             if self.error is None:
-                return self._choose_pause()
+                site = self.describe_site()
+                since_action = self._since_action.seconds
+                return choose_poll_pause(site, self.peer, since_action=since_action, until_due=self._seconds_until_due)
             # Applications are waiting for a forced promotion.
             return min(backoff.next(), 1.0 if self.local.record.settings.is_forced else math.inf)
 
@@ -257,19 +249,6 @@ class Runner:
         if not self.is_removed:
             self.exchange.check_read()
 
-    def _choose_pause(self) -> float:
-        """Return the seconds until the next poll of the store, after a round without errors."""
-        site = self.describe_site()
-        own = site.state
-        is_changing = site.state.role != site.desired_role
-        expects_answer = is_changing or not self.peer or offers.find_outgoing(own, self.peer)
-        if expects_answer and self._since_action.seconds < _EAGER_SECONDS:
-            return _EAGER_POLL_SECONDS
-        if own.role == "standby" or is_changing:
-            return min(STANDBY_POLL_SECONDS, (self.peer or own).interval_seconds / 2)
-        until_due = self._seconds_until_due
-        return min(_PRIMARY_POLL_SECONDS, until_due if until_due > 0 else own.interval_seconds)
-
     async def _observe(self) -> None:
         """Read the volumes again if that is due, and update the last point."""
         local = self.local
@@ -282,29 +261,35 @@ class Runner:
                 # A point that has lost a snapshot is useless here, and would take space until the next one.
                 await local.delete_stray_snapshots()
             # Copy the record into the volumes' labels, from which it is rebuilt after a restore of the metadata.
-            await local.synchronize()
+            await record_labels.synchronize(local)
             self._since_observed.restart()
         await self._update_last_point(settings)
         self.is_observed = True
 
     async def _update_last_point(self, settings: records.Settings) -> None:
-        """Store the newest point that this site has received or the other site has acknowledged, if it has changed."""
+        """Store the *last point*, the newest that has reached the standby, if it has changed."""
         local = self.local
         received = [each for each in local.points if each.author != settings.id]
         acknowledged = [each for each in local.points if self.peer and each in self.peer.points]
         newest = max([*received, *acknowledged], default=None)
-        last = local.record.last_point
-        # A standby that has lost a volume of its last point would fail over to the one before.
-        is_lost = last is not None and settings.role == "standby" and last.id not in local.points
-        if newest and (last is None or newest > last.id or is_lost):
-            last = LastPoint(newest, local.points[newest].label.taken_ms)
-            for offer in (self.exchange.uploaded, self.peer.offer if self.peer else None):
-                if offer and offer.point == newest:
-                    last = replace(last, changed_bytes=offer.changed_bytes, uploaded_bytes=offer.uploaded_bytes)
-            await local.save(replace(local.record, last_point=last))
-            self._since_point_delivered.restart()
-            self._delivery_seconds = self._clock.monotonic() - self._taken_at
-            self._note_progress()
+        if not newest or not self._replaces_last_point(newest, settings):
+            return
+        last = LastPoint(newest, local.points[newest].label.taken_ms)
+        # The sizes are in the point's offer, whichever site has made it.
+        for offer in (self.exchange.uploaded, self.peer.offer if self.peer else None):
+            if offer and offer.point == newest:
+                last = replace(last, changed_bytes=offer.changed_bytes, uploaded_bytes=offer.uploaded_bytes)
+        await local.save(replace(local.record, last_point=last))
+        self._since_point_delivered.restart()
+        self._schedule.note_delivered()
+        self._note_progress()
+
+    def _replaces_last_point(self, point: PointId, settings: records.Settings) -> bool:
+        last = self.local.record.last_point
+        if last is None or point > last.id:
+            return True
+        # An older point counts if a standby has lost a volume of its last one, because it would fail over to that.
+        return settings.role == "standby" and last.id not in self.local.points
 
     def _note_progress(self) -> None:
         self.error = None
@@ -321,7 +306,7 @@ class Runner:
                 point = await local.reserve_point(number)
                 taken_ms = int(self._clock.wall() * 1000)
                 await local.take_point(point, taken_ms, local.record.active.values(), check_marks=False)
-                self._taken_at = began
+                self._schedule.note_taken(began)
             case actions.Send():
                 self.exchange.check_read()
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
@@ -338,6 +323,7 @@ class Runner:
                 await local.delete_points(points)
             case actions.Demote(number):
                 await promotion.demote(local, number)
+            # Keep a point that the peer may lack, in snapshots that only a user deletes.
             case actions.Preserve(point):
                 await reverting.preserve(local, local.all_points[point])
                 await local.save(local.record.with_preserved_point(point))
@@ -348,7 +334,7 @@ class Runner:
             case actions.Promote(point, term):
                 await self._promote(point, term)
             case actions.Release():
-                await local.release(local.record.members)
+                await holding.release(local, local.record.members)
             case actions.Remove():
                 await membership.remove(local)
                 with suppress(NoBackupStore):
@@ -365,7 +351,7 @@ class Runner:
             if self.peer != decided_on:
                 return
         if await promotion.promote(self.local, point, term=term):
-            self._taken_at = -math.inf
+            self._schedule.make_due()
             self.exchange.damage = None
 
     async def _receive(self, offer: Offer) -> None:

@@ -76,6 +76,7 @@ class Sender(Transfer):
         async def send_volume(uid: str, snapshot: Snapshot) -> OfferedVolume:
             base_sn = _find_base_sn(base, uid, snapshot)
             upload = _VolumeUpload(offer_id=offer_id, uid=uid, snapshot=snapshot, base_sn=base_sn, reusable=stored)
+            # The report comes from the other site. No object starts at or beyond the end of the volume.
             if damage and damage.uid == uid and damage.offset < snapshot.size:
                 upload = upload.for_repair(damage.offset, was_repaired=was_repaired)
             return await self._send_volume(upload, key=point.get_key(snapshot))

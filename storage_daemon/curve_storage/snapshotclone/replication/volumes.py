@@ -1,20 +1,16 @@
-"""Read and change the volumes and snapshots of a replication at this site. Every operation can be repeated.
+"""Read the volumes of a replication at this site, and take and delete their snapshots. Every operation can be repeated.
 
 A *point* is a group of snapshots, one for each volume at the same instant. Newer points have greater IDs. A *member* is
-a volume's entry in the replication's record. It is *active* until it `has_left`, and its UID identifies it at both
-sites.
+a volume's entry in the replication's record, and its UID identifies it at both sites. It is *active* until it leaves.
 
-The MDS records what each volume is attached to as the volume's *holder*. A standby's volumes are *held* by the
-replication, so no node can use them. Their holder also says what they contain, and to *mark* a volume is to change it:
+A standby's volumes are *held*, which means that the MDS has the replication as their *holder* instead of a node. The
+holder has a *mark* that says what the volume contains, such as `AtPoint`. The module `holding` changes the marks.
 
-    Empty       Only zeros.
-    AtPoint     Exactly the data of a point.
-    Receiving   The other site's changes up to some offset.
-    Reverting   Anything, while it is being returned to a point.
+A standby receives a point in three steps: it writes the data, marks each volume as `AtPoint`, and takes the snapshots.
+Its newest point can thus be *incomplete* in two ways. After a crash before the last step, it has no snapshots, and only
+the marks reveal it. After the loss of a volume, it has only some of its snapshots.
 
-A volume is marked before it is written to. The MDS changes a holder only for a request that names the previous one, and
-fences that one's writes. The mark thus stays true even if an instance of this service that has lost its leadership is
-still running. `confirm_leadership` before a request stops such an instance, because the MDS does not check who leads.
+`confirm_leadership` stops an instance of this service that has lost its leadership, which the MDS does not check.
 """
 
 from __future__ import annotations
@@ -22,26 +18,24 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 import msgspec
 from msgspec.structs import replace
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
-from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import FailedPrecondition, NotFound, Unavailable
+from curve_storage.errors import NotFound, Unavailable
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.standby import POINT_LABEL
-from curve_storage.model.standby_content import AtPoint, PointId, Receiving, StandbyContent
+from curve_storage.model.standby_content import AtPoint, PointId, StandbyContent
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.proto.mds_pb2 import Volume, VolumeRef
 from curve_storage.proto.snapshots_pb2 import Snapshot
 from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.replication import records
-from curve_storage.snapshotclone.replication.labels import label_of
-from curve_storage.snapshotclone.replication.records import VOLUME_LABEL, Member, Record
+from curve_storage.snapshotclone.replication.records import Member, Record
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
 
@@ -75,11 +69,6 @@ class Point:
         return key
 
 
-def make_receiving(offer: str, offset: int) -> Receiving:
-    """Return a unique marker which says that a standby volume has received the changes of `offer` up to `offset`."""
-    return Receiving(offer, offset, secrets.token_hex(4))
-
-
 def is_in_use(volume: Volume) -> bool:
     """Return whether a node or a client other than the replication has the volume."""
     holder = holder_messages.decode(volume.holder)
@@ -110,6 +99,7 @@ class LocalVolumes:
         self.incomplete: Point | None = None
         self.diverged: list[Snapshot] = []
         self._snapshots: list[Snapshot] = []
+        """All snapshots with this site's SITE_LABEL, including *stray* ones, which belong to no point."""
         self._mds = context.mds
         self._restored_ms = restored_ms
 
@@ -133,6 +123,8 @@ class LocalVolumes:
             except asyncio.CancelledError:
                 await asyncio.gather(saving, return_exceptions=True)
                 raise
+
+    # ---- Observing
 
     async def observe(self) -> None:
         """Read the volumes and their snapshots from the MDS."""
@@ -173,8 +165,8 @@ class LocalVolumes:
     def _find_incomplete(self, points: Sequence[Point]) -> Point | None:
         """Return the standby's newest point if snapshots of it are missing. `self.points` must be up to date."""
         found = {each.label.id: each for each in points}
-        # If the service has stopped between receiving a point and taking its snapshots, only the marks reveal it.
-        if (marked := self._find_marked_point()) and marked not in found:
+        # The volumes are marked with a point whose snapshots were never taken.
+        if (marked := self.find_marked_point()) and marked not in found:
             # Its time was not recorded, so it gets the last one that is known.
             last = self.record.last_point
             taken_ms = last.taken_ms if last else self.record.settings.created_ms
@@ -182,43 +174,13 @@ class LocalVolumes:
         newest = max(found, default=None)
         return found[newest] if newest and newest not in self.points else None
 
-    def _find_marked_point(self) -> PointId | None:
+    def find_marked_point(self) -> PointId | None:
         """Return the point with which all active volumes are marked, if there is one."""
         contents = {self.content(each) for each in self.record.active.values()}
         content = contents.pop() if len(contents) == 1 else None
         return content.point if isinstance(content, AtPoint) else None
 
-    async def synchronize(self) -> None:
-        """Copy the replication's record to its volumes' labels, and drop the former members that need no tracking.
-
-        The labels let a restore of the metadata rebuild the record. A member that has left keeps its label while it is
-        held, so that it is still released after such a restore. It stays in the record while it is held, has snapshots
-        to delete or to report, or `is_retained`, which means that the status lists it until a user deletes it.
-        """
-        members = []
-        with_snapshots = {each.volume_id for each in (*self._snapshots, *self.diverged)}
-        for member in self.record.members:
-            if (volume := self.volumes.get(member.volume_id)) is None:
-                member = replace(member, has_left=True, is_retained=False)
-            elif not member.has_left or self.is_held(member):
-                await self._set_label(volume, label_of(self.record, member))
-            # Remove the label only if it is still ours, because the volume may have joined another replication.
-            elif self.record.settings.id in volume.labels.get(VOLUME_LABEL, ""):
-                await self._set_label(volume, "")
-            if not member.has_left:
-                members.append(member)
-            elif member.is_retained or self.is_held(member) or member.volume_id in with_snapshots:
-                members.append(replace(member, description=""))
-        await self.save(replace(self.record, members=tuple(members)))
-
-    async def _set_label(self, volume: Volume, value: str) -> None:
-        if volume.labels.get(VOLUME_LABEL, "") != value:
-            await self.context.table.confirm_leadership()
-            request = mds_pb2.UpdateVolumeRequest(volume=VolumeRef(id=volume.id), labels={VOLUME_LABEL: value})
-            await self._mds.namespace.UpdateVolume(request)
-            volume.labels[VOLUME_LABEL] = value
-
-    # ---- Holding and writing
+    # ---- Holders
 
     def content(self, member: Member) -> StandbyContent | None:
         """Return what a standby volume contains, or None if the volume is not attached to this replication."""
@@ -232,71 +194,11 @@ class LocalVolumes:
         """Return the holder of this replication's volumes that have this content, for a request to the MDS."""
         return None if content is None else holder_messages.encode(ReplicationHolder(self.name, content))
 
-    def find_progress(self, member: Member, offer: str) -> int | None:
-        """Return the offset up to which a volume has received a recovery point, or None if it is not receiving it."""
-        content = self.content(member)
-        return content.offset if isinstance(content, Receiving) and content.offer == offer else None
-
-    async def mark(self, member: Member, content: StandbyContent) -> int:
-        """Record what a standby volume contains, fence its earlier writers, and return the new epoch."""
-        if not self.is_held(member):
-            raise FailedPrecondition(
-                "cannot write to the standby volume: somebody has released it, so it may have data of its own",
-                where=self.volumes[member.volume_id].path,
-                todo=f"Delete replication {self.name} at this site, which keeps the volumes, and create it again",
-            )
-        return await self.take_over(self.volumes[member.volume_id], content)
-
-    async def take_over(self, volume: Volume, content: StandbyContent) -> int:
-        """Attach a volume to this replication, provided that its holder is unchanged, and return the new epoch."""
-        request = mds_pb2.AttachVolumeRequest(
-            volume=VolumeRef(id=volume.id), holder=self.encode_holder(content), from_holder=volume.holder
-        )
-        await self.context.table.confirm_leadership()
-        reply = await self._mds.namespace.AttachVolume(request)
-        self.volumes[volume.id] = reply.volume
-        return int(reply.epoch)
-
-    @asynccontextmanager
-    async def open_for_writing(self, member: Member, content: StandbyContent) -> AsyncIterator[BlockVolume]:
-        """Fence a standby volume's earlier writers, record `content` as what it contains, and open it for writing."""
-        epoch = await self.mark(member, content)
-        # Write only if this instance still leads after marking. Any successor then begins later, sees the new holder,
-        # and so knows that the volume has been written to.
-        await self.context.table.confirm_leadership()
-        volume = await BlockVolume.open(
-            self.context.cluster, volume_id=member.volume_id, epoch=epoch, timeout=IO_TIMEOUT_SECONDS
-        )
-        try:
-            yield volume
-        finally:
-            await volume.close(grace=0)
-
-    async def release(self, members: Iterable[Member]) -> None:
-        for member in members:
-            if self.is_held(member):
-                await self.release_volume(self.volumes[member.volume_id])
-
-    async def release_volume(self, volume: Volume) -> None:
-        await self.context.table.confirm_leadership()
-        # A shared volume is attached to several nodes, each of which is released separately.
-        holders = [holder_messages.for_node(each.node) for each in volume.shared] or [volume.holder]
-        for holder in holders:
-            request = mds_pb2.ReleaseVolumeRequest(volume=VolumeRef(id=volume.id), holder=holder)
-            self.volumes[volume.id] = (await self._mds.namespace.ReleaseVolume(request)).volume
-
-    async def take_from_nodes(self, point: PointId) -> None:
-        """Attach the volumes to the replication for a demotion, and mark them as containing the recovery point `point`.
-
-        This fences the nodes to which `observe` has found them attached. The point's snapshots do not exist yet. The
-        caller takes them next, when nothing can write any more, so that the point contains every write.
-        """
-        for member in self.record.active.values():
-            if self.volumes[member.volume_id].shared:
-                await self.release_volume(self.volumes[member.volume_id])
-            await self.take_over(self.volumes[member.volume_id], AtPoint(point))
-
     # ---- Snapshots
+
+    def find_volumes_with_snapshots(self) -> set[int]:
+        """Return the IDs of the volumes that have snapshots of this replication, including diverged ones."""
+        return {each.volume_id for each in (*self._snapshots, *self.diverged)}
 
     def snapshot_name(self, point: PointId) -> str:
         return f"replication-{self.name}-{point.number}-{point.nonce}"
@@ -322,7 +224,8 @@ class LocalVolumes:
         With `check_marks`, the MDS checks that the volumes are marked as containing that point.
         """
         # Delete the incomplete point, if any. The caller has made sure that its writes also exist elsewhere.
-        await self.delete_points(self.all_points.keys() - self.points.keys())
+        incomplete = self.all_points.keys() - self.points.keys()
+        await self.delete_points(incomplete)
         label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
         await self.take_snapshots(self.snapshot_name(point), members, labels, AtPoint(point) if check_marks else None)
@@ -346,7 +249,7 @@ class LocalVolumes:
         return first
 
     async def delete_points(self, points: Collection[PointId]) -> None:
-        """Delete the snapshots of these recovery points, and the replication's snapshots that belong to no point."""
+        """Delete the snapshots of these recovery points, and the stray ones."""
         # A group of snapshots is identified by the name with which it was taken.
         remaining = {self.snapshot_name(each) for each in self.all_points if each not in points}
         for group in sorted({each.group for each in self._snapshots} - remaining):
@@ -361,36 +264,3 @@ class LocalVolumes:
         await self.context.table.confirm_leadership()
         with suppress(NotFound):
             await self._mds.snapshots.Delete(snapshots_pb2.DeleteRequest(group=group, by_replication=True))
-
-    # ---- Conclusions
-
-    def find_busy_points(self) -> frozenset[PointId]:
-        """Return the points whose snapshots backups or full copies are reading."""
-        tasks = self.context.table.tasks.values()
-        being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
-        return frozenset(
-            key
-            for key, point in self.points.items()
-            if any((each.volume_id, each.sn) in being_read for each in point.snapshots.values())
-        )
-
-    def is_at_newest_point(self) -> bool:
-        """Return whether all volumes are held and equal the newest complete point."""
-        return bool(self.points) and self._find_marked_point() == max(self.points)
-
-    def has_lost_volume(self) -> bool:
-        """Return whether the incomplete point was complete once. If it has no snapshots, they were never taken."""
-        return bool(self.incomplete and self.incomplete.snapshots)
-
-    def is_demotion_interrupted(self) -> bool:
-        """Return whether a demotion has marked all volumes with a new point, but has not taken its snapshots."""
-        marked_with = []
-        for member in self.record.active.values():
-            content = self.content(member)
-            # Only a demotion marks a volume with a point of this site. A received point has the other site as author.
-            if not isinstance(content, AtPoint) or content.point.author != self.record.settings.id:
-                return False
-            marked_with.append(content.point)
-        # One remaining snapshot shows that a point was taken. Taking it again would hide the loss of a volume.
-        taken = [key for key, point in self.all_points.items() if point.snapshots]
-        return bool(marked_with) and all(each < max(marked_with) for each in taken)

@@ -1,7 +1,7 @@
 """The steps of each kind of task. Every step can be repeated after an interruption at any point.
 
 - `backup_steps`: upload and delete a backup. `volume_pages` divides a volume into pages and pieces, and `uploader`
-  decides which of them must be uploaded, in `packs`.
+  uploads those that `earlier_pages` lack, as `new_pieces` in `packs`.
 - `verify_steps`: verify a backup.
 - `volume_steps`, `instant_restore`: create a volume from a backup or a snapshot. An instant restore runs a
   `background_copy` and serves reads with `on_demand_fetch`, both through a `piece_restorer`.

@@ -51,8 +51,10 @@ from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, 
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
-from curve_storage.snapshotclone.store.directory_packer import Origin, Packer, Part
+from curve_storage.snapshotclone.store.directory_packer import Packer
+from curve_storage.snapshotclone.store.file_parts import Part
 from curve_storage.snapshotclone.store.format import BackupHeader
+from curve_storage.snapshotclone.store.page_grouper import Origin
 from curve_storage.snapshotclone.store.source_pages import SourcePiece
 from curve_storage.telemetry import logs, metrics
 from curve_storage.untrusted import shell_word

@@ -20,13 +20,16 @@ from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
 
 PACK_BYTES = 16 * MiB
-"""A pack is uploaded once it has this size."""
+"""A data pack is uploaded once it has this size, and a list pack at a quarter of it."""
 _MIN_USED_SHARE = 0.5
 """A pack counts as mostly unused if the backup uses less than this share of it."""
 _REWRITTEN_SHARE = 0.01
 """The share of its size that a backup may upload again to retire packs, on top of as much as its new data."""
 _TOLERATED_WASTE = 0.25
-"""The unused bytes in mostly unused packs, as a share of the used ones, that do not justify a second pass."""
+"""No pack is retired while the waste in mostly unused packs is at most this share of all bytes that the backup uses.
+
+Retiring is expensive, because the backup must make a second pass over its source.
+"""
 
 _uploaded = metrics.counter("curve_snapshotclone_uploaded_bytes_total", "Compressed data written to the backup target")
 
@@ -58,13 +61,14 @@ class PackWriter:
         the loss of one object cannot take both.
         """
         kind = format.DATA_PACK if copies == 1 else format.LIST_PACK
+        full_size = PACK_BYTES if kind == format.DATA_PACK else PACK_BYTES // 4
         blobs = []
         for copy in range(copies):
             if (builder := self._open.get((kind, copy))) is None:
                 pack = kind + self._attempt + next(self._pack_numbers).to_bytes(4, "big")
                 builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
             blobs.append(builder.add(compressed))
-            if len(builder.data) >= (PACK_BYTES if kind == format.DATA_PACK else PACK_BYTES // 4):
+            if len(builder.data) >= full_size:
                 self._unsent.append(self._open.pop((kind, copy)))
         return tuple(blobs)
 

@@ -162,6 +162,7 @@ class PieceRestorer:
         for number in numbers:
             content = contents.get(number)
             parts.append(content if isinstance(content, bytes) else b"")
+        # Only the ranges with data are sent. If no piece has any, the buffer is not even built, and `ranges` is empty.
         data = b"".join(part.ljust(PIECE_BYTES, b"\0") for part in parts) if any(parts) else b""
         offset = numbers.start * PIECE_BYTES
         length = len(numbers) * PIECE_BYTES

@@ -33,7 +33,8 @@ class IndexListing:
         has_index: Asks the store whether one backup's index exists.
 
     Attributes:
-        is_large: Whether the last listing has succeeded and had at least 1,000 backups.
+        is_large: Whether the last listing has succeeded and had at least 1,000 backups. A caller that cannot wait
+            for a long listing may then use the cache instead.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class IndexListing:
         if (now := asyncio.get_running_loop().time()) < self._due_at:
             return None
         if self._task is None or self._task.done():
+            # After `expire` or a failed listing, the cache must not stand in for the new listing.
             if self._task is None or self._task.cancelled() or self._task.exception():
                 self.is_large = False
             # It is a task, because a long listing must be able to finish although each of its callers gives up earlier.

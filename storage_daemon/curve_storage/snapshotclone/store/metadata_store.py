@@ -67,7 +67,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return _serial_of(self.name)
 
     def part_names(self) -> list[str]:
-        return [f"{self.name}.{number}" for number in range(-(-self.size // PART_BYTES))]
+        part_count = (self.size + PART_BYTES - 1) // PART_BYTES
+        return [f"{self.name}.{number}" for number in range(part_count)]
 
 
 def _fingerprints(sealer: Sealer) -> dict[str, str]:
@@ -216,7 +217,8 @@ class MetadataStore:
         sizes = {}
         for part in manifest.part_names():
             sizes[part] = await self._write(part, await asyncio.to_thread(file.read, PART_BYTES), sealer)
-        if not sizes.items() <= (await self._list(cluster_id)).items():
+        listed_sizes = await self._list(cluster_id)
+        if any(listed_sizes.get(part) != size for part, size in sizes.items()):
             raise Unavailable(
                 "the store does not list a metadata backup that it has just accepted",
                 where=f"{self.where}/{name}",

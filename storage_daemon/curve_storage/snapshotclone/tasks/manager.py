@@ -55,6 +55,16 @@ _MAX_RECORD_BYTES = format.MAX_HEADER_BYTES // 2
 _START_TIMEOUT_SECONDS = 20.0
 
 
+def _new_backup_id(name: str, cluster_id: str, subject: int | str, subject_created_ms: int) -> str:
+    """Return an ID for a backup of `subject`, which is a volume's ID or a quota directory.
+
+    Its first eight bytes are random, but end with the `name_tag`, if the name has one. That is a hash, with which a
+    backup can be found by name without reading it. The rest of the ID identifies the subject.
+    """
+    tag = name_tag(name)
+    return format.make_id(secrets.token_bytes(8 - len(tag)) + tag, cluster_id, subject, subject_created_ms)
+
+
 class Manager:
     """The operations of the active instance, which the gRPC and REST interfaces share. See backups.proto."""
 
@@ -121,10 +131,7 @@ class Manager:
         else:
             source, created_ms = await sources.describe_volume(self.context, request.volume, request.sn)
         check_encrypted(source, self.context.repository)
-        subject = request.directory or source.volume_id
-        # The random part of the ID ends with a hash of the name, so that a backup can be found without reading it.
-        tag = name_tag(name)
-        backup_id = format.make_id(secrets.token_bytes(8 - len(tag)) + tag, source.cluster_id, subject, created_ms)
+        backup_id = _new_backup_id(name, source.cluster_id, request.directory or source.volume_id, created_ms)
         # A series is the set of backups of one volume or directory. Names are unique within it.
         series = format.series_of(backup_id)
         async with self.context.lock(f"{series}@{name}"):
@@ -133,13 +140,16 @@ class Manager:
             existing = next((each for each in live if each.name == name), None)
             if existing is None:
                 source = replace(source, id=backup_id, name=name, labels=dict(request.labels))
+                is_temporary = not source.sn
+                # `request.snapshot` names an existing snapshot of a quota directory, and is empty for a volume.
+                snapshot = reserved_name(name) if is_temporary and request.reserved else request.snapshot
                 await self._submit(
                     Task(
                         id=backup_id,
                         kind="backup",
                         source=source,
-                        temporary_snapshot=not source.sn,
-                        snapshot=reserved_name(name) if request.reserved and not source.sn else request.snapshot,
+                        temporary_snapshot=is_temporary,
+                        snapshot=snapshot,
                         full=request.full,
                     )
                 )

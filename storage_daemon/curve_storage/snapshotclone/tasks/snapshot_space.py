@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import NotFound
+from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.fs.protocol.requests.space import DirectorySpace
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.steps.context import TermContext
@@ -91,40 +92,56 @@ def _used_fraction(disk: mds_pb2.ChunkServer) -> float:
 
 def blocks_directory(directory: DirectorySpace, *, quota: int, is_store_full: bool) -> bool:
     """Return whether a snapshot can cost a quota directory its writes. `quota` is in bytes, or 0 if it has none."""
-    if is_store_full:
-        return _is_written(directory) or _has_data_only_in_snapshots(directory)
-    # `refused` means that the metaservers already refuse the directory's writes.
-    return _is_written(directory) and (directory.refused or 0 < quota < _count_charged_bytes(directory))
-
-
-def _count_shared_bytes(directory: DirectorySpace) -> int:
-    """Return the bytes that the directory's files share with its snapshots and clones, or borrow from its source."""
-    return directory.usage.shared + directory.usage.borrowed
-
-
-def _is_written(directory: DirectorySpace) -> bool:
-    """Return whether the directory has data that was written since its snapshot, which that of an idle one has not."""
     usage = directory.usage
-    # The files refer to bytes that are readable, overwritten, in the trash, or deleted but not yet collected.
-    referenced = usage.live + usage.hidden + usage.trash + usage.unlinked
-    return referenced > _count_shared_bytes(directory)
+    if is_store_full:
+        return _is_written(usage) or _has_data_only_in_snapshots(usage)
+    # The snapshot of an idle directory does not grow, and there are no writes to block.
+    if not _is_written(usage):
+        return False
+    # `refused` means that the metaservers already refuse the directory's writes.
+    return directory.refused or 0 < quota < _count_charged_bytes(usage)
 
 
-def _has_data_only_in_snapshots(directory: DirectorySpace) -> bool:
-    # `held_bytes` is the space that only snapshots take, including their own metadata.
-    return bool(directory.usage.held_bytes > directory.usage.snapshot_metadata)
+# A directory's counters divide the data of its files in two independent ways: by its use (columns), and by who else
+# refers to it (rows). Only the totals of the columns and of the two lower rows are known.
+#
+#                                  Readable   Overwritten   In the trash   Deleted     Total
+#   Nobody else                       .            .              .           .
+#   Its snapshots or clones           .            .              .           .        shared
+#   The source of this clone          .            .              .           .        borrowed
+#   Total                           live        hidden          trash      unlinked
+#
+# `held` lies outside the table. It is the data that snapshots refer to, and the files no longer do.
 
 
-def _count_charged_bytes(directory: DirectorySpace) -> int:
+def _count_common_bytes(usage: SpaceUsage) -> int:
+    """Return the bytes of the files that something else refers to as well, which are the two lower rows."""
+    return usage.shared + usage.borrowed
+
+
+def _is_written(usage: SpaceUsage) -> bool:
+    """Return whether the top row has any data. A snapshot shares everything, so such data was written after it."""
+    all_rows = usage.live + usage.hidden + usage.trash + usage.unlinked
+    return all_rows > _count_common_bytes(usage)
+
+
+def _has_data_only_in_snapshots(usage: SpaceUsage) -> bool:
+    # Despite its name, `held_bytes` is more than `held`. It is the whole cost of the snapshots: `held`, an estimate of
+    # the shared data that is no longer readable, and the snapshots' own metadata.
+    data_bytes = usage.held_bytes - usage.snapshot_metadata
+    return data_bytes > 0
+
+
+def _count_charged_bytes(usage: SpaceUsage) -> int:
     """Predict the bytes that the metaservers will compare with the quota once the store is nearly full.
 
-    For example, a directory has 8 GiB of files and a snapshot. An application overwrites 3 GiB. The snapshot keeps the
-    old data, so the directory is charged 11 GiB, which exceeds a quota of 10 GiB.
+    For example, a directory has 8 GiB of files and a snapshot, and an application overwrites 3 GiB. Then `live` is 8,
+    `hidden` 3 and `shared` 8. The charge is 8 + min(3, 8) = 11 GiB. When compaction has moved the old data from
+    `hidden` to `held`, the charge is still 8 + 3 GiB.
     """
-    usage = directory.usage
     # What a clone borrows is charged to its source.
     readable = usage.live - usage.borrowed
-    only_in_snapshots = usage.held
-    # Overwritten data and trash could be freed, except for the part that snapshots share.
-    kept_by_snapshots = min(usage.hidden + usage.trash, _count_shared_bytes(directory))
-    return readable + only_in_snapshots + kept_by_snapshots
+    # Overwritten data and trash could be freed, except where those columns cross the lower rows. The size of that
+    # overlap is unknown, but is at most the smaller of the two totals.
+    cannot_be_freed = min(usage.hidden + usage.trash, _count_common_bytes(usage))
+    return readable + cannot_be_freed + usage.held

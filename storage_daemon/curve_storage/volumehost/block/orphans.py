@@ -66,8 +66,7 @@ async def _detach_devices(entry: Mount, *, force: bool) -> None:
 async def _remove_mount(context: AttachmentContext, volume_id: int, entry: Mount) -> None:
     """Remove an orphaned mount and its loop devices, by force if no data process serves it."""
     # The volume is not attached, so no new data process will be started. It is lost unless one still serves it.
-    # Without a phase (None), it makes no difference whether the keeper holds its descriptor (`kept`).
-    lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
+    lost = not await _is_served(context, volume_id, entry)
     # Without an abort its users would hang forever, and so would every sync(2).
     if lost:
         # The kernel identifies a FUSE connection by the minor device number of its mount.

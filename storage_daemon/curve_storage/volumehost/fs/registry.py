@@ -5,7 +5,8 @@ writes, so a path can have several entries. A mount is *defunct* if it has neith
 after a reboot. Its removal leaves its disk cache for the next mount of the same file system.
 
 The MDS also has a record of each mount, which the data process normally *releases* when it finishes. If it could not,
-the registry does that in the background. An empty file with the suffix `UNRELEASED` records that duty across restarts.
+the registry does that in the background. The removed mount leaves an empty file with the suffix `UNRELEASED`, which
+records that duty across restarts.
 """
 
 from __future__ import annotations
@@ -113,13 +114,14 @@ class MountRegistry:
         # A repeated call for a known path skips this check, and therefore works without the MDS.
         if not self._mounts_at(path):
             await self._refuse_to_hide_store(filesystem, path)
-        # Wait only if a new mount will be created, which is the case if no entry for this path is still mounted.
+        # Wait only if a new mount is certain to be created, because no entry for this path is mounted anywhere.
+        # `find_mounts` lists an entry's mount points in the kernel, including bind mounts at other paths.
         if not any(existing.find_mounts() for existing in self._mounts_at(path)):
             await self._wait_for_predecessors(filesystem)
         for existing in self._mounts_at(path):
             async with existing.lock:
                 if not any(each.target == Path(path) for each in existing.find_mounts()):
-                    # This one is already unmounted, and is removed automatically when it has finished.
+                    # This one is already unmounted from `path`, and is removed automatically when it has finished.
                     continue
                 if existing.is_removing:
                     raise Unavailable(

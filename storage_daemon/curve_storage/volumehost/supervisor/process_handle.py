@@ -1,7 +1,7 @@
 """The volume host's handle for one data process: start or rediscover it, send requests, monitor it and stop it.
 
-A data process runs in its own session and outlives the volume host. It is identified by its control socket. Its exit is
-detected through a pidfd, which works even if it is not a child of this process.
+A data process runs in its own session, so it outlives the volume host unless their container ends too. It is identified
+by its control socket. Its exit is detected through a pidfd, which works even if it is not a child of this process.
 
 A process *hangs* if it does not answer on its control socket. `HangTimer` leaves out the time that it has waited for a
 CPU, because the replacement of a starved process would be starved too. A request can therefore time out several times
@@ -142,6 +142,7 @@ class DataProcess:
                     await _kill_unresponsive(control, clock)
                     return None
         try:
+            # Prefer the PID that the process reports, because that of the listener is 0 if it could not be determined.
             process = cls(report.pid or pid, control, clock)
         except ProcessLookupError:
             return None
@@ -211,7 +212,7 @@ class DataProcess:
         return descriptors[0]
 
     async def has_nbd_clients(self, *, timeout: float) -> bool:
-        """Return whether clients are connected to the NBD socket, allowing a moment for those that are disconnecting.
+        """Return whether clients use the volume as a network block device (NBD), allowing a moment to disconnect.
 
         Raises:
             DeadlineExceeded: The process did not reply, so it may have clients.

@@ -493,11 +493,13 @@ class SupervisedProcess(ABC):
         """Make sure that the keeper process holds the FUSE descriptor, fetching it from a data process if necessary.
 
         Call this before killing any of the processes in `found`, because one may hold the last copy.
+
+        There must be no current process. `sync_keeper` asks only `self.process`, so each of `found` takes that place in
+        turn. It is None again afterwards, and the caller decides which process to keep.
         """
         until = self._clock.monotonic() + _KEEPER_TIMEOUT
         # Try every process, because any of them may be unable to answer. Once one has, the rest change nothing.
         for process in found:
-            # `sync_keeper` fetches the descriptor from the current process.
             self.process = process
             await self._try_sync_keeper(until)
         self.process = None

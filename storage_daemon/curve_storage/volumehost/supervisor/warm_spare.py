@@ -30,7 +30,7 @@ _REFILL_DELAY = 2.0
 # Seconds by which the start of a spare is postponed at a time, while another data process is starting.
 _POSTPONE_INTERVAL = 0.5
 _UNUSED_SECONDS = 60.0
-"""Seconds for which a spare is kept on a node without such data processes, in case a pod is only being replaced."""
+"""Seconds for which a spare is kept while the node has no data process of its kind, in case a pod is restarting."""
 _MAX_POSTPONEMENTS = 120
 _HOST_PID_VARIABLE = "CURVE_HOST_PID"
 """The environment variable that holds the PID of the volume host."""

@@ -445,6 +445,7 @@ def _is_connection_alive(descriptor: int) -> bool:
 
 
 def _is_listening(path: Path) -> bool:
+    """Return whether a process accepts connections on a gRPC socket, which unlike a control socket is a stream."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
         return connection.connect_ex(str(path)) == 0
 

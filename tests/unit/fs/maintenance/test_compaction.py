@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import Corruption
-from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance import plans, policy
 from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.protocol.model import CHUNK_SIZE, ROOT_INO, Slice, SliceObjects
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
@@ -166,7 +166,7 @@ async def test_file_that_is_deleted_during_its_compaction_leaves_no_objects(worl
 async def test_content_is_right_when_changes_and_two_workers_interleave(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(policy, "_USUAL_WINDOW", 4 << seed)
+    monkeypatch.setattr(plans, "_USUAL_WINDOW", 4 << seed)
     rng = random.Random(seed)
     writer = world.mount(1)
     reader = world.mount(2)
@@ -206,7 +206,7 @@ async def test_content_is_right_when_changes_and_two_workers_interleave(
     )
 
 
-def rewritten_bytes(slices: list[policy.NumberedSlice], conditions: Conditions) -> int:
+def rewritten_bytes(slices: list[plans.NumberedSlice], conditions: Conditions) -> int:
     """Apply the policy's next plan to a list of slices, and return its cost."""
     if (plan := policy.choose(slices, conditions)) is None:
         return 0
@@ -249,7 +249,7 @@ def test_chunk_whose_oldest_slices_do_not_touch_each_other_is_still_merged() -> 
 async def test_partly_compacted_range_stays_below_its_newer_slices_despite_another_range(
     world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, offsets: list[int]
 ) -> None:
-    monkeypatch.setattr(policy, "_USUAL_WINDOW", 4)
+    monkeypatch.setattr(plans, "_USUAL_WINDOW", 4)
     for number, offset in enumerate(offsets, 1):
         await worker.do(Write(world.node, [Slice(offset, 10, data=bytes([number]) * 10)], 1))
     before = await world.mount(1).read()

@@ -1,9 +1,11 @@
 """Hold committed writes for which this disk has no space yet.
 
 These writes have already been acknowledged. Reads overlay them on the chunk file, and checkpoints and Raft snapshots
-include them. A deferred write is dropped only after every other replica has proved that it holds the data. Leaders stop
-admitting writes when too much is deferred (see `space.peer_space`), so that it all fits in memory and in the disk space
-that is reserved for checkpoints.
+include them. Leaders stop admitting writes when too much is deferred (see `space.peer_space`), so that it all fits in
+memory and in the disk space that is reserved for checkpoints.
+
+A write is *dropped* from here when it has reached the chunk file, when its chunk is deleted, or when every other
+replica has proved that it holds the data. In the last case, this replica fetches the data back once it has space.
 
 A *checkpoint* saves a replica's state so that the Raft log before it can be discarded, and a *Raft snapshot* copies
 that state to another member. Both must therefore carry the writes that are in no chunk file yet.

@@ -47,11 +47,12 @@ class MissingData:
         """Reset the records to a checkpoint. `present` has the chunks of that checkpoint whose files were found."""
         self._snapshot_indexes = {}
         self.chunks = {*meta.chunks, *meta.missing_chunks} - present
-        # In `meta`, the log index 0 means unknown.
+        # `meta.since` has the recorded log index of each of `meta.missing_chunks`. The index 0 means unknown.
         self._unchanged_since = {
             chunk: since for chunk, since in zip(meta.missing_chunks, meta.since, strict=False) if since
         }
         self.in_closed_files = {}
+        # These are the files with bad blocks, as `describe_files` has returned them.
         for chunk, since, blocks in meta.incomplete_chunks:
             if chunk in present:
                 self.in_closed_files[chunk] = blocks

@@ -13,6 +13,8 @@ startup installs a `ready` directory and discards an `incoming` one.
 
 If the disk is full, `ReceiverSpace` may *replace* a chunk's old file *early*, before the commit, or *skip* a chunk of
 which this replica had no file anyway. A skipped chunk stays *missing*, and is fetched from a peer later.
+
+A *deferred* write is committed, but is in no chunk file yet, because the disk had no space for it.
 """
 
 from __future__ import annotations
@@ -101,16 +103,19 @@ class CopysetSink:
     async def _begin_chunk(self, piece: SnapshotPiece) -> FileHandle | None:
         """Open a file for the chunk of which `piece` is the first. Return None for every piece of a skipped chunk."""
         incoming = self._incoming
-        self._check_format(piece)
+        self._read_checkpoint_once()
+        self._check_name_is_known(piece)
         # Files arrive one after another, so the previous one is complete, and a finished one must not reappear.
         await self._finish_chunk()
         chunk_id = chunk_id_of(piece.name)
+        # These are the finished files that are no longer among the open `handles`.
         if chunk_id in self._space.replaced_early or piece.name in incoming.closed_layers:
             raise self._unexpected_piece_error(piece)
         if chunk_id in self._space.skipped:
             return None
         path = incoming.path / piece.name
         try:
+            # A chunk can have a *layer* file for each snapshot of its volume, which may be too many to keep open.
             await incoming.close_layers_if_many()
             if not await self._space.take_file(path):
                 return None
@@ -121,10 +126,12 @@ class CopysetSink:
             raise disk_failed(error, path) from error
         self._head[:] = bytes(DATA_START)
         if chunk_id in self._load_partial_chunks():
+            # The merger aborts if the log has meanwhile taken this replica, and its old file, past the snapshot.
             self._merger = ChunkMerger(self._copyset, chunk_id, handle, self._head, incoming.check_not_overtaken)
         return handle
 
     async def _write_piece(self, handle: FileHandle, piece: SnapshotPiece) -> None:
+        """Write a piece to its chunk file. It has either blocks, or the head with which those are later verified."""
         data: Buffer = piece.data
         if piece.offset >= DATA_START:
             data = await self._verify_piece(piece)
@@ -177,9 +184,19 @@ class CopysetSink:
         table = memoryview(self._head)[HEADER_SIZE:].cast("I")[first : first + len(data) // BLOCK_SIZE]
         if combine_checksums(table) == crc32c(data):
             return data
+        # An entry of 0 means that the sender has no checksum for the block.
         wrong = [block for block, entry in enumerate(table) if entry and not _matches(data, block, entry)]
         if not wrong:
             return data
+        return await self._repair_from_old_file(piece, wrong, table)
+
+    async def _repair_from_old_file(self, piece: SnapshotPiece, wrong: list[int], table: memoryview) -> Buffer:
+        """Return a piece's data, with each `wrong` block replaced by the local one if that has the checksum in `table`.
+
+        Blocks are counted from the start of the piece.
+        """
+        start = piece.offset - DATA_START
+        data = memoryview(piece.data)
         io = self._copyset.context.io
         chunk_id = chunk_id_of(piece.name)
         await self._copyset.chunks.prefetch(chunk_id, io)
@@ -194,16 +211,18 @@ class CopysetSink:
                 repaired[place] = old[place]
         return repaired
 
-    def _check_format(self, piece: SnapshotPiece) -> None:
-        """Raise NewerVersion if the snapshot has an unknown format, before gigabytes of it are transferred.
+    def _read_checkpoint_once(self) -> None:
+        """Take the snapshot's log index and the sender's deferred writes from the checkpoint file.
 
-        The first call decodes the checkpoint file for that, and passes on what the transfer needs from it.
+        If its format is unknown, this raises NewerVersion before gigabytes of chunks are transferred.
         """
         text = self._small_files[checkpoint.FILE]
         if not self._incoming.index and text:
             meta = checkpoint.decode(bytes(text), where=f"snapshot for {self._copyset.path.name}")
             self._incoming.index = meta.index
             self._space.sender_deferred.restore(meta.deferred)
+
+    def _check_name_is_known(self, piece: SnapshotPiece) -> None:
         if parse_chunk_file_name(piece.name) is None:
             raise NewerVersion(
                 f"the snapshot has a file {piece.name!r}, which is not known to this version",
@@ -258,6 +277,7 @@ class CopysetSink:
             await self._install(small_files)
 
     def _list_skipped_as_missing(self, meta: CopysetMeta) -> None:
+        """Record the skipped chunks as the missing ones. The sender lists none, because it gets its own from peers."""
         skipped = self._space.skipped
         meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id not in skipped]
         meta.missing_chunks = sorted(skipped)

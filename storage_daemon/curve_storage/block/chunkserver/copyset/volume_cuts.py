@@ -72,13 +72,18 @@ class VolumeCuts(msgspec.Struct):
             self.sn = self.confirmed_sn = sn
 
     def cut(self, request: CutRequest) -> FailedPrecondition | None:
-        """Adopt the sequence number and snapshot list of a newer CUT command, or return the error if it is refused."""
-        # A listed snapshot that the MDS has not confirmed before is new. Other cuts only delete snapshots.
-        is_taking = any(snapshot >= self.confirmed_sn for snapshot in request.live)
-        # If a writer is beyond the cut's number, the snapshot would lack writes that were acknowledged before it was
-        # taken. A writer at exactly that number is the usual race, and matters only with a hold: one of its writes may
-        # have been acknowledged already, which is what the hold must prevent.
-        if is_taking and (request.sn < self.sn or (request.hold_ms and request.sn == self.sn)):
+        """Adopt the sequence number and snapshot list of a newer CUT command, or return the error if it is refused.
+
+        In this example, a writer arrives before the cut that takes snapshot 5:
+
+            Event                              sn   confirmed_sn   live
+            Snapshot 4 exists.                 5    5              [4]
+            A write with 6 calls `advance`.    6    5              [4, 5]   5 is provisional.
+            A late cut (5, []) deletes 4.      6    5              [5]      5 is not listed, but stays.
+            The cut (6, [5]) arrives.          6    6              [5]      With a hold, it would be refused.
+        """
+        takes_snapshot = any(self._is_unconfirmed(snapshot) for snapshot in request.live)
+        if takes_snapshot and self._is_too_late(request):
             return FailedPrecondition(
                 f"cannot take a consistent snapshot: a writer is already using the sequence number {self.sn}",
                 where=f"volume {request.volume}",
@@ -86,23 +91,38 @@ class VolumeCuts(msgspec.Struct):
             )
         # A deleted snapshot cannot come back, because its blocks may have been overwritten.
         known = set(self.live)
-        listed = {snapshot for snapshot in request.live if snapshot in known or snapshot >= self.confirmed_sn}
+        listed = {snapshot for snapshot in request.live if snapshot in known or self._is_unconfirmed(snapshot)}
         self.sn = max(self.sn, request.sn)
         self.confirmed_sn = max(self.confirmed_sn, request.sn)
         # Provisional snapshots that this cut does not cover yet are kept.
-        self.live = sorted(listed | {snapshot for snapshot in known if snapshot >= self.confirmed_sn})
+        self.live = sorted(listed | {snapshot for snapshot in known if self._is_unconfirmed(snapshot)})
         self.version = request.version
         self.hold_ms = request.hold_ms
-        # Only the first cut that makes a number final leaves its stamp.
-        if not self.stamp_of(self.sn - 1):
+        # All chunk versions below `sn` are final now. If an earlier cut has stamped them, they keep that stamp.
+        highest_final_version = self.sn - 1
+        if not self.stamp_of(highest_final_version):
             self.stamps = [*self.stamps, (self.sn, request.stamp)]
         return None
+
+    def _is_unconfirmed(self, snapshot: int) -> bool:
+        """Return whether a snapshot is new or provisional, because the MDS has sent no higher number here yet."""
+        return snapshot >= self.confirmed_sn
+
+    def _is_too_late(self, request: CutRequest) -> bool:
+        """Return whether a writer is so far ahead of a cut that its snapshot would be inconsistent."""
+        if request.sn < self.sn:
+            # The snapshot would lack writes that were acknowledged before it was taken.
+            return True
+        # A writer at exactly the cut's number is the usual race, and matters only with a hold: one of its writes may
+        # have been acknowledged already, which is what the hold must prevent.
+        return bool(request.hold_ms) and request.sn == self.sn
 
     def stamp_of(self, version: int) -> bytes:
         """Return the random identifier (stamp) of the snapshot command that made a chunk version final, or no bytes.
 
         That is the first command after which no write could carry the sequence number `version`.
         """
+        # Find the first cut whose number is above `version`.
         position = bisect_left(self.stamps, (version + 1, b""))
         if position == len(self.stamps):
             return b""
@@ -113,6 +133,7 @@ class VolumeCuts(msgspec.Struct):
         """Forget the random IDs (stamps) of snapshot commands, except those that made these chunk versions final."""
         # A chunk that has not changed since the first cut has the version 0.
         needed = {self.stamp_of(version) for version in (0, *versions)}
+        # `needed` has the empty stamp if a version is not final. That stands for "unknown", and is not worth an entry.
         self.stamps = [(sn, stamp) for sn, stamp in self.stamps if stamp and stamp in needed]
 
 

@@ -111,7 +111,7 @@ class ChunkPool:
         self._retry_at = 0.0
         self._wake = threading.Event()
         self.released = ReleasedFiles(root.parent / "trash", self.recycle, self._wake.set)
-        """The files that copysets no longer need and that the worker will recycle."""
+        """The files that copysets no longer need and that the worker will recycle. It is false if there are none."""
         self._stopping = False
         self._worker: threading.Thread | None = None
 
@@ -285,6 +285,7 @@ class ChunkPool:
         Raises:
             OSError: The file cannot be moved or deleted.
         """
+        # The name of a layer that a received file has replaced has "replaced_" in front of the prefix.
         if LAYER_PREFIX in path.name:
             os.unlink(path)
             return
@@ -293,9 +294,10 @@ class ChunkPool:
             self._used -= 1
             self._total -= 1
             return
-        is_added = self._files.add_dirty(path)
+        # On a file system that is too full even for a rename, this deletes the file instead.
+        is_kept = self._files.add_dirty(path)
         self._used -= 1
-        if is_added:
+        if is_kept:
             self._wake.set()
         else:
             self._total -= 1

@@ -55,11 +55,12 @@ class FreeSpace:
         return True
 
     def check_room_for_committed_data(self, *, is_replacement: bool) -> None:
-        """Check that another chunk file fits if it may use a part of the margin.
+        """Check that another chunk file fits for committed data, which may use a part of the margin.
 
         Half of the margin must stay free. A quarter is enough for a file that will replace another one, because it
         needs the space only briefly.
         """
+        # What the placeholder does not occupy of the WAL's growth looks free, but must be left for the WAL.
         unprotected_log_growth = max(0, self._log_growth() - self._placeholder_bytes)
         self.check_margin(0.25 if is_replacement else 0.5, unprotected_log_growth)
         self._check_headroom(unprotected_log_growth)

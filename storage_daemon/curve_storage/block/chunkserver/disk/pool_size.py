@@ -95,9 +95,12 @@ def calculate(root: Path, setting: str, before: PoolSize | None, files: int, log
     """
     disk = os.statvfs(root)
     free = disk.f_bavail * disk.f_frsize
-    # `own` is the space of the pool's chunk files, and `foreign` that of everything but them and the WAL.
-    own = max(files, before.files if before else 0) * FILE_SIZE
-    foreign = (disk.f_blocks - disk.f_bfree) * disk.f_frsize - own - log_bytes
+    # A size is stored only after its preallocation has finished, so the pool has taken at least that many files.
+    preallocated_files = before.files if before else 0
+    # The used space consists of the pool's `own` chunk files, the WAL, and `foreign` data.
+    own = max(files, preallocated_files) * FILE_SIZE
+    used = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
+    foreign = used - own - log_bytes
     total = disk.f_blocks * disk.f_frsize
     # Whether other programs use the file system too is decided only once.
     if before is not None:

@@ -134,8 +134,10 @@ class DeferredWriteDrainer:
     async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, invalidations: int) -> None:
         """Discard a chunk's writes that wait for disk space, if all other replicas prove that they hold the data.
 
-        `invalidations` is the value of `fetch_invalidations` at the last retry. If a Raft snapshot has replaced
-        files since then, their outdated blocks are not marked as bad, so the writes must be kept.
+        Discarding is safe only while the blocks that the writes should have changed are marked as bad, as they are
+        after a failed retry. A Raft snapshot that replaces the chunk's file loses those marks, and increments the
+        counter `fetch_invalidations`. The writes are therefore kept unless the counter still equals `invalidations`,
+        its value at the last retry.
         """
         changes = copyset.deferred.changes_of(chunk)
         applied = copyset.applied

@@ -38,6 +38,8 @@ from curve_storage.units import MiB
 if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
+_PLENTY_NOTICE: Final = 0
+"""The notice of a chunkserver that is not backlogged and has at least PLENTY free files. It carries no count."""
 _FLATTENING_SPARES_ONE_IN: Final = 10
 """Flattening waits while no more than one in this many chunk files of a pool is free."""
 _MAX_SPARED_ON_PEERS: Final = PLENTY // 4
@@ -158,7 +160,7 @@ class SpaceNotices:
         if self._with_deferred_writes and self._is_backlogged() and not self._can_write_locally(copyset, chunks):
             raise _backlog_error("this chunkserver")
         for member_id in copyset.membership.members:
-            notice = self._notices.get(member_id, 0)
+            notice = self._notices.get(member_id, _PLENTY_NOTICE)
             if not is_backlogged(notice):
                 continue
             if notice != EXISTING_FILES_ONLY or not self._peer_has_files(member_id, copyset, chunks):
@@ -209,7 +211,7 @@ class SpaceNotices:
         self._offline.prune_online()
         if self._notices or self._offline.notices:
             for member_id in copyset.membership.members:
-                files = free_files(self._notices.get(member_id, 0))
+                files = free_files(self._notices.get(member_id, _PLENTY_NOTICE))
                 if files is not None:
                     capacity = min(capacity, files)
                 if member_id in self._offline.notices:

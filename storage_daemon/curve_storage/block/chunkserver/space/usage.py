@@ -83,19 +83,28 @@ def _add_layered_chunk(usage: VolumeUsage, copyset: Copyset, stack: LayerStack) 
         if layer.birth > last_snapshot:
             unshared += size
     usage.unshared += unshared
-    work = 4 + len(stack.layers) // 3
     # A shortcut for the common case, with the same result as the code below. A layer has no data only after discards.
     top_layer_has_data = bool(stack.layers and stack.layers[-1].data)
     if has_base and top_layer_has_data and stack.origin is None:
         usage.allocated += CHUNK_SIZE
-        return work
+        return _work_to_sum_layers(stack)
     owners = _owners_of_source_files(copyset, stack)
     bytes_by_volume = _present_bytes_by_volume(copyset, stack, owners)
     own_bytes = bytes_by_volume.pop(stack.volume, 0)
     for owner, size in bytes_by_volume.items():
         usage.shared[owner] = usage.shared.get(owner, 0) + size
     usage.allocated += _size_without_snapshots(has_base=has_base, own_bytes=own_bytes, unshared=unshared)
-    return 4 * work + 2 * len(owners)
+    return _work_to_locate_blocks(stack, source_files=len(owners))
+
+
+def _work_to_sum_layers(stack: LayerStack) -> int:
+    """Estimate the work of adding up a chunk's layers. The factors affect only how often `measure` pauses."""
+    return 4 + len(stack.layers) // 3
+
+
+def _work_to_locate_blocks(stack: LayerStack, *, source_files: int) -> int:
+    """Estimate the work for a chunk whose blocks must also be traced through its layers and its sources' files."""
+    return 4 * _work_to_sum_layers(stack) + 2 * source_files
 
 
 def _present_bytes_by_volume(copyset: Copyset, stack: LayerStack, owners: dict[int, int]) -> dict[int, int]:

@@ -44,6 +44,8 @@ Each page has its own digest, so that updating the digest of the whole file cost
 _RWF_NOWAIT: Final = 8
 """A flag of preadv2(2). `os` lacks it if Python was built with an old C library."""
 _ZEROS: Final = memoryview(bytes(PIECE_SIZE))
+_ABSENT: Final = bytes(4)
+"""The stored checksum of a piece that is not cached."""
 _MAX_MERGED_RANGES: Final = 16
 """If a write has more ranges than this, the 64 KiB pieces that it covers only partly are dropped from the cache."""
 
@@ -267,42 +269,59 @@ class CachedFile:
         """
         may_read_back = len(ranges) <= _MAX_MERGED_RANGES
         for start, end in ranges:
-            # The pieces from `low` to `high` are overwritten completely. The last piece of the file may be short. With
-            # pieces of 64 KiB, a write from 100 to 300 KiB replaces 128 to 256, and is merged into the pieces at 64 and
-            # 256. For a write within one piece, `high` is not above `low`, so it is only merged.
-            low = min(align_up(start), end)
-            high = max(start, end if end == stamp.size else align_down(end))
-            for at in range(low, high, MiB):
-                self.put(at, read(at, min(MiB, high - at)))
-            # The rest of the range covers only a part of the piece at either end.
-            for first, last in {(start, low), (max(low, high), end)}:
-                if first < last:
-                    self._merge(first, read(first, last - first), stamp.size, may_read_back=may_read_back)
+            whole_start, whole_end = _whole_pieces(start, end, stamp.size)
+            for at in range(whole_start, whole_end, MiB):
+                self.put(at, read(at, min(MiB, whole_end - at)))
+            if start < whole_start:
+                self._merge(start, read(start, whole_start - start), stamp.size, may_read_back=may_read_back)
+            if whole_end < end:
+                self._merge(whole_end, read(whole_end, end - whole_end), stamp.size, may_read_back=may_read_back)
         self.set_stamp(stamp)
 
-    def _merge(self, offset: int, data: bytes, size: int, *, may_read_back: bool) -> None:
-        """Write data that covers only part of one checksummed piece, and recompute that piece's checksum.
+    def _merge(self, offset: int, data: bytes, new_size: int, *, may_read_back: bool) -> None:
+        """Write data that covers only a part of one piece.
 
-        The piece is marked as absent instead if its other bytes are not cached intact, or without `may_read_back`,
-        when the write has too many ranges to read a piece for each. `size` is the file's new size.
+        The piece's new checksum needs its other bytes. If those are not cached intact, or reading them back is too
+        costly because the write has many ranges, the piece is marked as absent instead.
         """
-        first = align_down(offset)
-        if may_read_back:
-            length = min(PIECE_SIZE, size - first)
-            (checksum,) = self._read_checksums(first, first + 1)
-            # `self.stamp` is still the old one. A piece beyond the old end of the file consists of zeros, unless an
-            # earlier range of this write has already given it data and a checksum.
-            is_new = not checksum and first >= self.stamp.size
-            if (found := bytes(length) if is_new else self._read_piece(first, length)) is not None:
-                piece = bytearray(found)
-                piece[offset - first : offset - first + len(data)] = data
-                return self.put(first, piece)
-        return self._write_checksums(first, bytes(4))
+        piece_start = align_down(offset)
+        length = min(PIECE_SIZE, new_size - piece_start)
+        old = self._piece_before_write(piece_start, length) if may_read_back else None
+        if old is None:
+            self._write_checksums(piece_start, _ABSENT)
+            return
+        piece = bytearray(old)
+        piece[offset - piece_start : offset - piece_start + len(data)] = data
+        self.put(piece_start, piece)
+
+    def _piece_before_write(self, offset: int, length: int) -> bytes | None:
+        """Return the content of a piece that `advance` is about to change, or None if it is not known."""
+        (checksum,) = self._read_checksums(offset, offset + 1)
+        # `self.stamp` is still the old one. A piece beyond the old end of the file consists of zeros, unless an earlier
+        # range of this write has already given it data and a checksum.
+        if offset >= self.stamp.size and not checksum:
+            return bytes(length)
+        return self._read_piece(offset, length)
 
     def _read_piece(self, offset: int, length: int) -> bytes | None:
         """Return a cached piece, extended with zeros to `length` bytes, or None if it is missing or corrupt."""
         stored = os.pread(self.descriptor, self._stored_size(length), self._position(offset))
         return self._verified_range(stored.ljust(length, b"\0"), offset, offset + length)
+
+
+def _whole_pieces(start: int, end: int, file_size: int) -> tuple[int, int]:
+    """Return the part of a written range that replaces pieces completely. The rest at either end is within one piece.
+
+    For example, in KiB, with pieces of 64 and a file of 400:
+
+        Range     Before     Whole pieces   After
+        100-300   100-128    128-256        256-300
+        100-400   100-128    128-400                   The file's last piece is short.
+        100-110   100-110    110-110                   There are none.
+    """
+    whole_start = min(align_up(start), end)
+    whole_end = end if end == file_size else align_down(end)
+    return whole_start, max(whole_start, whole_end)
 
 
 def _checksum_offset(offset: int) -> int:

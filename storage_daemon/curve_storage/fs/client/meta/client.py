@@ -118,13 +118,17 @@ class MetadataClient(ABC):
         """Run a query in the partition of `ino`, without following referrals."""
 
     async def _resolve_root_entries(self, entries: list[ListedEntry]) -> list[ListedEntry]:
-        """Replace the referrals in one page of the root directory with their quota directories, if those exist."""
+        """Replace the referrals in one page of the root directory with their quota directories, if those exist.
+
+        The root is in partition 0, so an entry whose inode is in any other partition is a referral. A referral is
+        created before its directory and removed after it, so it may lead nowhere, and is then left out.
+        """
         while any(each.inode.ino >> INO_BITS for each in entries):
             resolved = await gather_or_cancel([self._resolve_root_entry(each) for each in entries])
             existing = [entry for entry in resolved if entry is not None]
             if existing:
                 return existing
-            # An empty page would end the listing.
+            # Every entry was left out. An empty page would end the listing, so use the next page instead.
             following = ListDirectory(ROOT_INO, entries[-1].position, len(entries))
             entries = (await self.query_partition(ROOT_INO, following)).entries
         return entries

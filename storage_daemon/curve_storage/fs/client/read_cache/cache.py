@@ -173,6 +173,8 @@ class ReadCache:
 
     def _request_leases(self, queried_ino: int, inode: Inode, reply: Reply) -> None:
         """Count a reply towards the ranges of the inode that was asked about and of the inodes that were returned."""
+        # No read lease protects the root directory, an unlinked inode or one under a write lease. Queries about them
+        # could never be answered from memory, so they do not count.
         if queried_ino == ROOT_INO or not is_leasable(inode):
             return
         inos = [each.inode.ino for each in reply.entries] if isinstance(reply, ListReply) else [inode.ino]

@@ -111,10 +111,13 @@ class LeaseAcquirer:
         async with context.acquiring:
             if self._leases.find(ino) is not None:
                 return True
+            # An inode is *leaving* if a journaled command has taken it out of its lease, but has not been applied yet.
             if len(self._leases.all) >= MAX_LEASES or self._leases.is_leaving(ino):
                 return False
             sent_at = self._clock.monotonic()
-            reply = await self._remote.try_execute(ino, AcquireLease(ino, context.ino_pool.is_low, ahead))
+            # The mount numbers the files that it creates under a lease itself, from a pool that this request refills.
+            request = AcquireLease(ino, need_inos=context.ino_pool.is_low, ahead=ahead)
+            reply = await self._remote.try_execute(ino, request)
             conflict = reply.leased
             if conflict is None:
                 return self._on_reply(context, reply, directory, sent_at)

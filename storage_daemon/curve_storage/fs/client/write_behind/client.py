@@ -260,8 +260,9 @@ class WriteBehindClient(MetadataClient):
     async def _execute_under_lease(self, ino: int, command: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it.
 
-        Each round runs the command, or obtains one thing that it lacks. For example, removing d/f can take four: lease
-        the directory d, fetch its entry f, lease the inode of f, and remove it.
+        Each round runs the command, or removes one obstacle and starts again, because the lease may end during any
+        wait. For example, removing d/f can take four rounds: lease the directory d, fetch its entry f, lease the inode
+        of f, and remove it.
         """
         changes_namespace = type(command) in _NAMESPACE_COMMANDS
         if changes_namespace:
@@ -270,48 +271,59 @@ class WriteBehindClient(MetadataClient):
         while True:
             lease = await self._leases.find_valid(ino)
             if lease is None:
-                if not await self._lease_inode(ino, ino, command, None, limits):
-                    return None
-                continue
+                if await self._lease_inode(ino, command, limits, directory=ino, directory_lease=None):
+                    continue
+                return None
+
+            # Too many of the lease's changes are unsent.
             if not lease.has_capacity:
                 await lease.wait_for_reply()
                 continue
-            reply, missing = self._apply_locally(lease, ino, command, request_id)
-            if missing is not None:
-                if missing.name is not None:
-                    await self._fetch_entry(lease, missing.ino, missing.name)
-                elif not await self._lease_inode(missing.ino, ino, command, lease, limits):
-                    return None
-            elif reply is None and limits.may_wait_for_grant and lease.has_pending_entries:
-                # The lease may have run out of quota or inode numbers, and the reply to its pending entries can grant
-                # more. Wait only once, because with concurrent writers there are always pending entries.
+
+            outcome = self._apply_locally(lease, ino, command, request_id)
+            if isinstance(outcome, _Missing):
+                if outcome.name is not None:
+                    await self._fetch_entry(lease, outcome.ino, outcome.name)
+                    continue
+                if await self._lease_inode(outcome.ino, command, limits, directory=ino, directory_lease=lease):
+                    continue
+                return None
+
+            # The lease may have run out of quota or inode numbers, and the reply to its pending journal entries can
+            # grant more. Wait only once, because with concurrent writers there are always pending entries.
+            if outcome is None and limits.may_wait_for_grant and lease.has_pending_entries:
                 limits.may_wait_for_grant = False
                 await lease.wait_for_reply()
-            else:
-                self._leases.limit_memory()
-                return reply
+                continue
+
+            self._leases.limit_memory()
+            return outcome
 
     def _apply_locally(
         self, lease: HeldLease, ino: int, command: BaseCommand[ReplyT], request_id: int
-    ) -> tuple[ReplyT | None, _Missing | None]:
-        """Return a command's reply, or else what the local copy lacks. Both are None if the lease cannot run it."""
+    ) -> ReplyT | _Missing | None:
+        """Return a command's reply, or what the local copy lacks for it, or None if the lease does not allow it."""
         if isinstance(command, Remove) and command.directory:
+            # `removals` watches for a recursive deletion, in order to lease the next entries ahead of it.
             self._acquirer.removals.on_rmdir(ino, lease.inodes.by_ino[ino].position_of(command.name))
         try:
-            return lease.execute(ino, command, request_id), None
+            return lease.execute(ino, command, request_id)
         except NotCachedError as error:
-            return None, _Missing(error.ino, error.name)
+            return _Missing(error.ino, error.name)
 
     async def _lease_inode(
-        self, ino: int, directory: int, command: BaseCommand[ReplyT], lease: HeldLease | None, limits: _RetryLimits
+        self,
+        ino: int,
+        command: BaseCommand[ReplyT],
+        limits: _RetryLimits,
+        *,
+        directory: int,
+        directory_lease: HeldLease | None,
     ) -> bool:
-        """Try to lease an inode that a command needs, and return whether another round is worthwhile.
-
-        The command works in `directory`, and `lease` is the one that has this directory, if any.
-        """
+        """Try to lease an inode for a command that works in `directory`. Return whether another round is worthwhile."""
         if not limits.acquisitions:
             return False
-        if not await self._acquirer.acquire_or_wait(ino, directory, self._predict_removals(lease, command)):
+        if not await self._acquirer.acquire_or_wait(ino, directory, self._predict_removals(directory_lease, command)):
             return False
         # A mere wait for another lease does not count, because the command would wait at the metaserver too.
         if self._leases.find(ino) is not None:

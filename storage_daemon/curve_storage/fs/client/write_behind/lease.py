@@ -288,6 +288,7 @@ class HeldLease:
         command = entry.command
         upload = None
         if isinstance(command, Write) and (data_bytes := small_files.upload_size(command)):
+            # File data has a limit of its own, in `_batch`. Without an uploader, it is sent within the request.
             size -= data_bytes
             if self._uploader is not None:
                 upload = self._uploader.upload(command)

@@ -100,6 +100,7 @@ class LeaseTable:
             replied = place.inode
             if replied is None:
                 continue
+            # This can only be a lease of this mount. Another mount's would have caused a conflict instead of a reply.
             if replied.lease:
                 current = self._local_copy_of(replied)
                 # The slices of an older version of the content must not be returned with the newer inode.

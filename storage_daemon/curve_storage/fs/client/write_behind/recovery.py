@@ -65,7 +65,9 @@ class JournalRecovery:
         if self._lease_ids is None:
             return
         task = self.start(ino)
+        # Other requests share the task. Unlike `await task`, this does not cancel it if this request is cancelled.
         await asyncio.wait([task])
+        # Once the client is fenced or closed, every request fails with that error, however the recovery has ended.
         if self._remote.calls.fatal_error is not None:
             raise self._remote.calls.fatal_error
         task.result()

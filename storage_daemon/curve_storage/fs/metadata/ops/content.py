@@ -38,6 +38,7 @@ def write(partition: Partition, request: Write) -> InodeReply:
     already_charged = _new_version(partition, inode)
     old_size = inode.size
     slices.add_written(partition, inode, request.slices)
+    # A compaction may have made the mount's quota reservation too small. `layout` counts the file's compactions.
     was_compacted = inode.layout > 0
     counts_towards_quota = inode.links > 0 or inode.open_unlinked
     has_reservation = partition.reserving_session != 0
@@ -60,7 +61,8 @@ def _charge_within_size(partition: Partition, inode: Inode, old_size: int, alrea
     2. A compaction leaves 4 MiB, and lowers the charge to that. The mount does not know.
     3. A write of 1 MiB within the file raises the charge to 5 MiB. This function charges that 1 MiB.
     """
-    charge_at_old_size = inode.allocated_after(old_size, 0) + inode.xattr_bytes
+    # The inode already has the new slices. This is its charge if they had not increased its size.
+    charge_at_old_size = inode.allocated_after(size=old_size, written=0) + inode.xattr_bytes
     partition.charge_quota(inode, charge_at_old_size - already_charged, checked=False)
     return charge_at_old_size
 

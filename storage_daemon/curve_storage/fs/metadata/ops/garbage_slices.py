@@ -80,11 +80,13 @@ def _postpone(partition: Partition, key: bytes) -> None:
 
     Another worker may have deleted or rescheduled it already.
     """
-    for found, value in partition.scan(key, key + b"\0", 1):
-        _time, *identity = keys.unpack(found, 5)
-        first_failure = found[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
-        partition.delete(found)
-        partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, *identity) + first_failure, value)
+    value = partition.get(key)
+    if value is None:
+        return
+    _time, *identity = keys.unpack(key, 5)
+    first_failure = key[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
+    partition.delete(key)
+    partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, *identity) + first_failure, value)
 
 
 def backlog(partition: Partition) -> DeletionBacklog:

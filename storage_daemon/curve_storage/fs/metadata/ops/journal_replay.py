@@ -84,7 +84,8 @@ def replay_journal(
         del session.journals[request.lease]
         leases.end(partition, request.lease)
     lease = partition.state.leases.get(request.lease)
-    # Without a grant, the mount makes no further changes and ends the lease.
+    # Only a live lease is renewed, by a `grant` in the reply. Without one, the mount makes no further changes and ends
+    # the lease.
     reply = ReplayReply(applied=applied, journal_open=not request.last)
     if lease is None:
         return reply
@@ -95,6 +96,7 @@ def replay_journal(
         return reply
     lease.used_bytes += added_bytes
     lease.used_files += added_files
+    # Deleted files are outside the quota, so a directory with too many of them must wait until they are collected.
     may_grow = not partition.has_too_much_deleted(partition.get_quota_dir(lease.quota_dir))
     if may_grow:
         reply.grant = leases.renew(partition, request.lease, request.need_inos)
@@ -112,7 +114,8 @@ def reinstate(partition: Partition, session_id: int, lease_id: int, ino: int) ->
         return
     inode = partition.peek(ino)
     assert inode is not None
-    # A renewal time in the future makes this lease outlast the read lease.
+    # Both kinds of lease expire equally long after their last renewal, `last_seen`. A time in the future therefore
+    # makes this lease outlast the read lease.
     last_seen = partition.state.clock + _RESEND_GRACE_MS
     partition.state.leases[lease_id] = InodeLease(session_id, inode.quota_dir, last_seen, reinstated=True)
 

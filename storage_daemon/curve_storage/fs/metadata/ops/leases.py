@@ -105,6 +105,7 @@ def _may_be_leased(partition: Partition, inode: Inode) -> bool:
 
 def _find_lease(partition: Partition, session_id: int, quota_dir: int) -> int:
     """Return the ID of the lease under which a mount may make changes in a quota directory, or 0 if it has none."""
+    # There is at most one, because `acquire_lease` creates a lease only if it finds none.
     found = 0
     for lease_id, lease in partition.state.leases.items():
         if lease.session == session_id and lease.quota_dir == quota_dir and not lease.reinstated:
@@ -130,8 +131,9 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
     for lease_id in session.journals:
         lease = partition.state.leases.get(lease_id)
         if lease is None or lease.reinstated:
-            # A conflict with its own session makes the mount finish that journal, and then repeat the request.
-            raise LeaseConflictError(lease_id, InodeLease(session_id, 0))
+            # A conflict with its own session makes the mount finish that journal, and then repeat the request. The
+            # error reports only the session of the lease, so the quota directory does not matter.
+            raise LeaseConflictError(lease_id, InodeLease(session_id, quota_dir=0))
 
 
 def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> list[LeasedEntry]:

@@ -18,6 +18,7 @@ from curve_storage.fs.protocol.model import (
     MAX_INT64,
     MAX_PREALLOCATED_RANGES,
     Inode,
+    Ranges,
     is_valid_preallocation,
     overlap,
 )
@@ -29,23 +30,41 @@ def add(partition: Partition, inode: Inode, start: int, end: int) -> bool:
     start = _round_down(start)
     end = _round_up(end)
     ranges = inode.preallocated
-    # Skip the part that is already preallocated, for example by the previous command.
+    start = _skip_preallocated(ranges, start)
+    if start >= end:
+        return True
+    start = _avoid_new_range_if_full(ranges, start)
+    stop = _end_of_step(partition, inode, start, end)
+    _set_preallocated(partition, inode, _merge(ranges, start, stop), start, stop)
+    return stop == end
+
+
+def _skip_preallocated(ranges: Ranges, start: int) -> int:
+    """Return the first offset from `start` on that is not preallocated, so that a repeated command makes progress."""
     for low, high in ranges:
         if low <= start < high:
             start = high
-    if start >= end:
-        return True
-    if len(ranges) >= MAX_PREALLOCATED_RANGES - 1:
-        # The file may have no further range, so preallocate more than was requested: extend the preceding range or, if
-        # there is none, start at 0. The limit always leaves room for a range that starts there.
-        start = max([0] + [high for _, high in ranges if high <= start])
-    stop = _end_of_step(partition, inode, start, end)
-    # Merge the new range with all that overlap or touch it.
-    joined = [(start, stop)] + [(low, high) for low, high in ranges if low <= stop and start <= high]
-    others = [(low, high) for low, high in ranges if high < start or stop < low]
-    merged = min([low for low, _ in joined]), max([high for _, high in joined])
-    _set_preallocated(partition, inode, [*others, merged], start, stop)
-    return stop == end
+    return start
+
+
+def _avoid_new_range_if_full(ranges: Ranges, start: int) -> int:
+    """Return where to begin preallocating. A file that has run out of ranges gets more than was requested.
+
+    It extends the range before `start`. If there is none, it begins a range at offset 0, for which the last of the
+    MAX_PREALLOCATED_RANGES places is reserved. For example, if the first ranges of such a file are blocks 10-20 and
+    50-60, a request for 30-40 begins at 20, and one for 4-6 begins at 0.
+    """
+    unreserved_places = MAX_PREALLOCATED_RANGES - 1
+    if len(ranges) < unreserved_places:
+        return start
+    return max([0] + [high for _, high in ranges if high <= start])
+
+
+def _merge(ranges: Ranges, start: int, end: int) -> list[tuple[int, int]]:
+    """Return the ranges with a new one, which absorbs all that overlap or touch it."""
+    joined = [(start, end)] + [(low, high) for low, high in ranges if low <= end and start <= high]
+    others = [(low, high) for low, high in ranges if high < start or end < low]
+    return [*others, (min([low for low, _ in joined]), max([high for _, high in joined]))]
 
 
 def _end_of_step(partition: Partition, inode: Inode, start: int, end: int) -> int:

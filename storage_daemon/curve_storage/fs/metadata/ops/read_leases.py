@@ -100,11 +100,9 @@ def acquire(partition: Partition, session_id: int, request: AcquireReadLease) ->
     """
     table = _load(partition)
     lease_id = request.lease
-    lease = table.leases.get(lease_id) if lease_id else _ReadLease(session_id, request.quota_dir, 0, [])
+    is_new = not lease_id
+    lease = _new_lease(table, session_id, request.quota_dir) if is_new else table.leases.get(lease_id)
     if lease is None or lease.session != session_id:
-        return ReadLeaseReply()
-    held = sum(each.session == session_id for each in table.leases.values())
-    if not lease_id and (len(table.leases) >= MAX_READ_LEASES or held >= MAX_READ_LEASES_PER_MOUNT):
         return ReadLeaseReply()
     contended = {each.range for each in table.contended if each.quota_dir == lease.quota_dir}
     # Do not renew a lease that a change is waiting for.
@@ -114,13 +112,21 @@ def acquire(partition: Partition, session_id: int, request: AcquireReadLease) ->
     lease.ranges += added[: MAX_READ_RANGES - len(lease.ranges)]
     if not lease.ranges:
         return ReadLeaseReply()
-    if not lease_id:
+    if is_new:
         partition.state.last_lease_id += 1
         lease_id = partition.state.last_lease_id
     lease.last_seen = partition.state.clock
     table.leases[lease_id] = lease
     _store(partition, table)
     return ReadLeaseReply(lease=lease_id, ranges=lease.ranges)
+
+
+def _new_lease(table: _Table, session_id: int, quota_dir: int) -> _ReadLease | None:
+    """Return a lease without ranges, or None if the partition or the mount has too many leases."""
+    held = sum(each.session == session_id for each in table.leases.values())
+    if len(table.leases) >= MAX_READ_LEASES or held >= MAX_READ_LEASES_PER_MOUNT:
+        return None
+    return _ReadLease(session_id, quota_dir, last_seen=0, ranges=[])
 
 
 def release(partition: Partition, session_id: int, lease_id: int | None = None) -> Reply:

@@ -61,7 +61,9 @@ def begin(partition: Partition, session: int, request: BeginRestore) -> Restores
     """Start to restore a quota directory, by reserving consecutive inode numbers for it and its contents."""
     # This takes the next free number, because only a mount with a lease chooses numbers itself.
     ino = partition.allocate_ino(chosen=0)
+    # The counter is the last number in use. `inodes` includes the directory itself, so one number stays unused.
     partition.state.ino_counter += request.inodes
+    # The bits above INO_BITS hold the partition's number, so the counter must not reach them.
     if partition.state.ino_counter >> INO_BITS:
         fail(errno.ENOSPC)
     partition.put(keys.key(keys.RESTORE, ino), encode(Restore(session, request.inodes)))

@@ -159,10 +159,13 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
     if file_slice.data:
         _count_inline(partition, inode, file_slice, -1)
     seq = keys.seq_of(key)
+    # Nothing is shared until the partition's first snapshot has begun.
     if partition.state.has_shared:
+        # A snapshot that is being taken may need this slice without having reached it yet.
         if partition.state.captures:
             captured_slices.hold_before_removal(partition, inode, seq, file_slice)
-        if sharing.remove_from_file(partition, inode, seq, file_slice):
+        was_shared = sharing.remove_from_file(partition, inode, seq, file_slice)
+        if was_shared:
             return
     if file_slice.objects is not None:
         time = _garbage_time(partition, inode)

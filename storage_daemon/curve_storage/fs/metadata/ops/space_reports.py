@@ -1,4 +1,8 @@
-"""Report how a partition uses the object store, to the maintenance worker and through it to the other partitions."""
+"""Report how a partition uses the object store, to the maintenance worker and through it to the other partitions.
+
+The store has the size `capacity` and can grow to `limit`. Its *free* bytes are what it accepts now, and its *room* is
+what it accepts if it grows: with 3 GiB free of 10 GiB and a limit of 15 GiB, the room is 8 GiB.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,10 @@ from curve_storage.fs.protocol.requests.space import (
 
 
 def totals(partition: Partition, *, with_trash: bool) -> PartitionTotals:
-    """Return this partition's quota usage, stored and reclaimable bytes and trash, for the other partitions."""
+    """Return this partition's quota usage, stored and reclaimable bytes and trash, for the other partitions.
+
+    The size of the trash is costly to read, so it is included only `with_trash`.
+    """
     own = other_partitions.own_usage(partition)
     usage = partition.space()
     reclaimable_now = reclaimable.reclaimable_now(usage, store_space.free_bytes(partition))
@@ -42,7 +49,11 @@ def totals(partition: Partition, *, with_trash: bool) -> PartitionTotals:
 
 
 def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> SpaceReply:
-    """Return the space usage of the partition, and of one page of its quota directories."""
+    """Return the space usage of the partition, and of one page of its quota directories.
+
+    The page starts at the inode number `query.first`, which is 0 for the first page. `trash_due` tells the worker that
+    the trash has entries to purge.
+    """
     store = store_space.load(partition)
     directories = _describe_directories(partition, query.first)
     return SpaceReply(

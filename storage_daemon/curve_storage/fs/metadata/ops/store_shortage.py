@@ -9,6 +9,9 @@ that is not enough, it purges trash early. Each *tenant*, usually a namespace, h
 
 A share never gives way to the reserve, because another tenant could then use up that space.
 
+This module answers two questions. A mount whose object was refused asks `request_space` whether to wait. If only its
+own tenant's share can help, that *exposes* the share for a few seconds. The worker then asks `trash_to_purge`.
+
 The store's *room* is its free space plus the bytes by which it can still grow. The *reserve* is the room that the
 worker aims for: 15% of the store's maximum size, but at most 4 GiB. Times are milliseconds on the partition's clock.
 """
@@ -43,6 +46,9 @@ _UNKNOWN_TENANT: Final = ""
 """The name of no real tenant. It has no trash, so recording a refusal for it exposes nobody's share."""
 
 
+# ---- Whether a writer should wait
+
+
 def request_space(partition: Partition, session: int, request: RequestSpace) -> RequestSpaceReply:
     """Record that the store has refused a mount's object, and reply whether waiting for free space is worthwhile.
 
@@ -50,11 +56,13 @@ def request_space(partition: Partition, session: int, request: RequestSpace) -> 
     """
     store = store_space.load(partition)
     store_space.record_refusal(partition)
-    # The other partitions are sent `refused_tenants`, and treat the store as full too if that list is not empty.
+    # The other partitions learn of the refusal only from a nonempty `refused_tenants`. The real tenant is not listed
+    # yet, because that would expose its share.
     _record_refused_tenant(partition, _UNKNOWN_TENANT)
     if store.can_grow:
         return RequestSpaceReply(expected=True)
     has_worker = store.reported_at is not None and partition.state.clock - store.reported_at <= SESSION_TTL * 1000
+    # `pending` is the deleted data that garbage collection will free.
     has_garbage = partition.space().pending != 0 or reclaimable.is_removing_quota_dir(partition)
     can_free = has_garbage or _can_free_space(partition, _tenant_of_file(partition, session, request.ino))
     return RequestSpaceReply(expected=has_worker and can_free)
@@ -78,20 +86,23 @@ def _can_free_space(partition: Partition, tenant: str) -> bool:
     store = store_space.load(partition)
     now = partition.state.clock
     # Every refused upload asks, and adding up the trash reads every quota directory, so the last answer is reused. A
-    # "no" does not hold for a tenant whose own share has not been considered yet.
-    if now < store.can_free_until and (store.can_free or tenant in refused_tenants(partition)):
+    # "no" may have been given to another tenant, and holds for this one only if its share is exposed already.
+    is_recent = now < store.can_free_until
+    if is_recent and (store.can_free or tenant in refused_tenants(partition)):
         return store.can_free
-    can_free = reclaimable.recoverable_bytes(partition) > 0 or _offer_share(partition, tenant)
+    # *Recoverable* is all that can be freed without touching a share.
+    can_free = reclaimable.recoverable_bytes(partition) > 0 or _expose_share(partition, tenant)
     store_space.update(partition, can_free=can_free, can_free_until=now + _REUSE_ANSWER_MS)
     return can_free
 
 
-def _offer_share(partition: Partition, tenant: str) -> bool:
+def _expose_share(partition: Partition, tenant: str) -> bool:
     """Allow a tenant's protected share to be purged as the last resort, and return whether there is trash to purge."""
     has_trash = bool(reclaimable.purgeable_trash(partition, unprotected=[tenant]))
     # The worker may have freed space since the refusal, so expose the share only if the store still seems full. If that
     # estimate is wrong, the store's next report corrects it.
-    if (store_space.free_bytes(partition) or 0) < OBJECT_SIZE:
+    free = store_space.free_bytes(partition)
+    if free is None or free < OBJECT_SIZE:
         _record_refused_tenant(partition, tenant)
     return has_trash
 
@@ -110,21 +121,35 @@ def refused_tenants(partition: Partition) -> list[str]:
     return [tenant for tenant, until in refused_until.items() if partition.state.clock < until]
 
 
+# ---- Whose trash to purge
+
+
 def trash_to_purge(partition: Partition) -> trash_shares.Excess | None:
     """Return which tenant's trash to purge next because the object store is short of space, and how many bytes.
 
     Returns None if there is no shortage, or no trash that may be purged.
     """
-    if not (needed := _shortfall(partition, missing_room=_missing_reserve(partition))):
+    needed = _shortfall(partition, missing_room=_missing_reserve(partition))
+    if not needed:
         return None
-    if not (purgeable := reclaimable.purgeable_trash(partition)):
-        # All trash is within the shares, which give way only to refused objects and not to the reserve.
-        others = other_partitions.load(partition).values()
-        refused = {*refused_tenants(partition), *(tenant for each in others for tenant in each.refused_tenants)}
-        needed = _shortfall(partition, missing_room=0)
-        purgeable = reclaimable.purgeable_trash(partition, unprotected=refused) if needed else []
-    if not purgeable:
+    beyond_shares = reclaimable.purgeable_trash(partition)
+    return _take_from_largest(beyond_shares, needed) if beyond_shares else _exposed_share_to_purge(partition)
+
+
+def _exposed_share_to_purge(partition: Partition) -> trash_shares.Excess | None:
+    """Return the part of a refused tenant's share that must go for the store to accept objects again, if any."""
+    # Shares do not give way to the reserve, so no room counts as missing.
+    needed = _shortfall(partition, missing_room=0)
+    if not needed:
         return None
+    others = other_partitions.load(partition).values()
+    refused = {*refused_tenants(partition), *(tenant for each in others for tenant in each.refused_tenants)}
+    exposed = reclaimable.purgeable_trash(partition, unprotected=refused)
+    return _take_from_largest(exposed, needed) if exposed else None
+
+
+def _take_from_largest(purgeable: list[trash_shares.Excess], needed: int) -> trash_shares.Excess:
+    """Return up to `needed` bytes of the first tenant in `purgeable`, which is sorted largest first."""
     largest = purgeable[0]
     return largest._replace(bytes=min(needed, largest.bytes))
 
@@ -138,7 +163,8 @@ def _missing_reserve(partition: Partition) -> int:
 def _shortfall(partition: Partition, *, missing_room: int) -> int:
     """Return the bytes of trash to purge so that the store gains `missing_room`, and accepts objects again.
 
-    For example, if 3 GiB are missing and 1 GiB is reclaimable, the result is 2 GiB.
+    For example, if 3 GiB are missing and 1 GiB is reclaimable, the result is 2 GiB. A refusal calls for 32 MiB even if
+    no room seems to be missing. If 10 MiB have been freed since then, and 2 MiB await deletion, the result is 20 MiB.
     """
     # The contents of a deleted quota directory count as live until they are removed. The shortfall would be
     # overestimated, and trash would be purged needlessly.
@@ -147,6 +173,7 @@ def _shortfall(partition: Partition, *, missing_room: int) -> int:
     store = store_space.load(partition)
     usage = partition.space()
     if store_space.has_just_refused(partition) and not store.can_grow:
+        # `usage_when_full` is what `usage.total` was at the refusal.
         freed_since_refusal = max(0, store.usage_when_full - usage.total)
         needed = max(missing_room, _BYTES_TO_FREE_AFTER_REFUSAL - freed_since_refusal)
         # Freeing overwritten data takes free space itself, so a full store can reclaim only deleted data.

@@ -11,6 +11,14 @@ room.
 The estimate can be wrong. So when the store refuses to accept an object, it counts as full for the next ten seconds,
 whatever the estimate says.
 
+Both are tracked with a *baseline*: a figure from which the partition's present usage is subtracted.
+
+    Baseline          Baseline minus present usage                Used to
+    usage             The bytes freed since the store's report.   Estimate the free bytes.
+    usage_when_full   The bytes freed since the store refused.    Stop purging trash (see `store_shortage`).
+
+Raising a baseline by 2 GiB therefore has the same effect as if this partition had freed 2 GiB.
+
 Times are milliseconds on the partition's clock, which only commands advance.
 """
 
@@ -48,11 +56,11 @@ class StoreState(msgspec.Struct, array_like=True):
 
     Attributes:
         capacity, free, limit: The store's size, free space and maximum size at the last report, or 0 if unknown.
-        usage: The bytes that the partition stored at that report. What it stores less now has been freed since.
+        usage: A baseline. It starts as the bytes that the partition stored at that report.
         reported_at: The time of that report, or None if there has been none.
         reported_wall: The leader's wall-clock time at that report.
         full_until: The time until which the store counts as full because it has refused an object.
-        usage_when_full: Like `usage`, but taken at the first of a series of refusals.
+        usage_when_full: A baseline. It starts as the bytes that it stored at the first of a series of refusals.
         last_orphan_scan: The time at which the worker last deleted the objects that no metadata refers to.
         holds: The start and end times of the periods that `hold_garbage` has recorded.
         refused_until: For each tenant whose object the store has refused, the time until which that counts.
@@ -144,14 +152,17 @@ def record_refusal(partition: Partition) -> None:
 
 
 def report_store(partition: Partition, request: ReportStore) -> Reply:
-    """Record the size and the free space of the object store."""
+    """Record the size and the free space of the object store.
+
+    The worker reads the partition's usage (`request.usage`), then measures the store, and then sends this report. It is
+    unknown whether the measurement includes a change of the usage in between, so the higher usage becomes the baseline.
+    If it fell from 50 to 48 GiB, those 2 GiB count as free. Too low an estimate would purge trash needlessly.
+    """
     return update(
         partition,
         capacity=request.capacity,
         free=request.free,
         limit=max(request.limit, request.capacity),
-        # The usage may have fallen since just before the measurement, when it was `request.usage`. The higher figure
-        # makes `free_bytes` count the difference as free. Otherwise trash could be purged needlessly.
         usage=max(request.usage, partition.space().total),
         reported_at=partition.state.clock,
         reported_wall=partition.state.wall,
@@ -162,8 +173,10 @@ def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     """Record what the other partitions use, and whether the store has refused one of their objects.
 
     What they have freed counts as free at once, although the store's last report does not show it. Otherwise this
-    partition would purge its trash for a shortage that has ended. For example, if they store 2 GiB less than before,
-    `usage` and `usage_when_full` rise by 2 GiB, which has the same effect as if this partition had freed 2 GiB.
+    partition would purge its trash for a shortage that has ended.
+
+    Their growth never lowers `usage`, and shows in the store's next report. It lowers `usage_when_full` only while the
+    store was already full, because they have then taken that much of what was freed since the refusal.
     """
     before = other_partitions.load(partition)
     was_full = has_just_refused(partition)
@@ -173,10 +186,9 @@ def report_partitions(partition: Partition, request: ReportPartitions) -> Reply:
     if any(each.refused_tenants for each in request.totals.values()):
         record_refusal(partition)
     store = load(partition)
-    usage_when_full = store.usage_when_full + freed
-    if was_full and growth > 0:
-        # The others have taken that much of what has been freed since the first refusal.
-        usage_when_full -= growth
+    taken_while_full = max(0, growth) if was_full else 0
+    usage_when_full = store.usage_when_full + freed - taken_while_full
+    # The limits keep the stored numbers within 64 bits.
     return update(
         partition,
         usage=min(MAX_INT64, store.usage + freed),

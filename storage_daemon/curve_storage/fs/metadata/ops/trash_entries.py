@@ -31,7 +31,8 @@ decode: Final = msgspec.msgpack.Decoder(TrashEntry).decode
 def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
     """Add a trash entry for a name that is about to be removed from `parent`, so that it can be restored."""
     state = partition.state
-    # Like an inode number, the ID contains the partition number.
+    # Like an inode number, the ID has the partition number in its high bits. `last_trash_id` starts at 0, so the OR
+    # adds them to the first ID, and changes nothing in later ones.
     state.last_trash_id = (partition.number << INO_BITS) | (state.last_trash_id + 1)
     entry = TrashEntry(
         id=state.last_trash_id,

@@ -81,9 +81,15 @@ class Backlog:
     @property
     def writable_bytes(self) -> int:
         """The bytes that the directory has left of its allowance. Negative if it has exceeded that."""
-        without_deleted_files = reclaimable.reclaimable_now(self._usage, self._free) - self._usage.unlinked
-        backlog = without_deleted_files + self.excess_deleted
-        return min(self._allowance(self._room) - backlog, _MAX_EXCESS_DELETED - self.excess_deleted)
+        left_of_allowance = self._allowance(self._room) - self._counted_bytes()
+        left_for_deleted_files = _MAX_EXCESS_DELETED - self.excess_deleted
+        return min(left_of_allowance, left_for_deleted_files)
+
+    def _counted_bytes(self) -> int:
+        """Return the size of the backlog: what the worker can free now, but of the deleted files only their excess."""
+        # Freeing overwritten data needs space for a new object, so that data is left out while the store has none.
+        freeable_now = reclaimable.reclaimable_now(self._usage, self._free)
+        return freeable_now - self._usage.unlinked + self.excess_deleted
 
     @property
     def is_throttled(self) -> bool:
@@ -97,7 +103,8 @@ class Backlog:
         # This counts on the free bytes and not on the room, because a store never shrinks, and so should not grow for
         # the sake of garbage.
         tolerated = 0 if store_is_full else self._allowance(self._free) // 2
-        return reclaimable.reclaimable_bytes(self._usage) > tolerated
+        freeable_eventually = reclaimable.reclaimable_bytes(self._usage)
+        return freeable_eventually > tolerated
 
     def _allowance(self, available: int | None) -> int:
         """Return the allowance if this many bytes are available in the store."""
@@ -109,7 +116,10 @@ class Backlog:
 def write_budget(partition: Partition, quota_dir: int) -> WriteBudgetReply:
     """Return how much a mount may write to a quota directory before it asks again.
 
-    Replies with ENOSPC if the directory exceeds its quota because of snapshots, and the store will stay nearly full.
+    While the store is nearly full, a directory that exceeds its quota because of snapshots has a *restriction*:
+
+    - REFUSED, if the store will stay nearly full even after the worker has freed all it can. The reply is ENOSPC.
+    - THROTTLED otherwise. Its writes must leave some room for other directories, and wait for the worker to free more.
     """
     usage = partition.space(quota_dir)
     free = store_space.free_bytes(partition)

@@ -99,7 +99,8 @@ class Allocator:
     def _choose_extents(self, name: str, size: int, *, contiguous: bool) -> list[Extent]:
         """Choose free extents for an object.
 
-        This iterates, because more extents can make the footer need another block.
+        The object ends in a *footer*, which lists its extents. This iterates, because more extents can make the footer
+        need another block. An object always occupies a multiple of `unit` blocks, the store's allocation unit.
         """
         extents: list[Extent] = []
         count = 0

@@ -88,7 +88,10 @@ class ExtentIO:
             await self._overwrite(extents, [self._device.write(start, data) for start, data in batch])
 
     async def discard(self, extents: list[Extent]) -> None:
-        """Discard extents that are free and not reserved."""
+        """Discard extents that are free and not reserved, to return their space to the cluster.
+
+        No read can be using them, because `erase` keeps a removed object's extents reserved until its reads have ended.
+        """
         with self.reserving(extents):
             await self._overwrite(extents, [self._device.discard(start, count) for start, count in extents])
 
@@ -114,6 +117,7 @@ class ExtentIO:
         if not extents:
             return await self._pages.sync()
         extents = merge(extents)
+        # Unlike with `reserving`, only success ends this reservation.
         key = object()
         self._reservations[key] = extents
         await self._pages.sync()
@@ -132,4 +136,5 @@ def _batches(items: list[T]) -> list[list[T]]:
 
 def _overlap(extents: list[Extent], merged: list[Extent]) -> bool:
     """Return whether two lists of extents have a block in common. The second must be a result of `merge`."""
+    # They overlap if taking the second away changes the first.
     return list(subtract(extents, merged)) != extents

@@ -30,7 +30,10 @@ _SCHEMA: Final = """
     ) WITHOUT ROWID;
     INSERT INTO totals VALUES (0, 0);
 """
-"""Gaps of one block are left out of `free_by_length`, so that deleting many tiny objects cannot overflow the index."""
+"""The database has limited room, and deletions must fit into it too.
+
+Each deleted tiny object can leave a gap of one block. Such gaps get a row in `free`, but no entry in `free_by_length`.
+"""
 
 
 class IndexEntry(NamedTuple):

@@ -4,10 +4,13 @@ A record has the index pages that one commit has changed. Each of its three part
 
     | header: checksum, lap ID, length of the index, page numbers | the pages | trailer: lap ID |
 
-The checksum covers everything between itself and the trailer. A *lap* is one pass through the journal, and only the
-records with the superblock's random *lap ID* are valid. The trailer distinguishes a record whose header is unreadable
-from an unreadable block after the last record. Only one record is written at a time, so only the last can be *torn*,
-that is, partly written.
+The checksum covers everything between itself and the trailer. The trailer distinguishes a record whose header is
+unreadable from an unreadable block after the last record. Only one record is written at a time, so only the last can be
+*torn*, that is, partly written.
+
+Records are appended until the next one would end beyond `layout.lap_blocks`. A new *lap* then begins at the start of
+the journal, and only the records with the superblock's random *lap ID* are valid. The journal's whole space,
+`layout.journal`, is larger. Only a record that exceeds `lap_blocks` by itself uses that, as the only one of its lap.
 """
 
 from __future__ import annotations
@@ -86,7 +89,7 @@ class JournalReplay:
         if lap_id != self._lap_id:
             return False
         trailer_block = self.used_blocks + record_blocks(page_count) - 1
-        # Only one lap has been loaded, and a single record may be longer than that.
+        # Only `lap_blocks` have been loaded, and an oversized record continues beyond them.
         if trailer_block * BLOCK_SIZE > len(self._data):
             await self._load(min(trailer_block + 1, self._layout.journal))
         if crc32c(self._data[start + _CHECKSUM_BYTES : trailer_block * BLOCK_SIZE]) != checksum:
@@ -112,7 +115,7 @@ class JournalReplay:
         may_hide_trailer = self.used_blocks + 1 in self._unreadable
         if has_trailer or may_hide_trailer:
             raise self._corruption()
-        # The first record may be longer than a lap, so look for its trailer in the whole journal.
+        # The first record may be an oversized one, so look for its trailer in the whole journal.
         if not self.used_blocks:
             await self._load(self._layout.journal)
             if self._lap_id in bytes(self._data):

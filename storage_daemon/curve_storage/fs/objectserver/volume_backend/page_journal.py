@@ -65,7 +65,9 @@ class PageJournal:
         """The length of the index as of the last journal record. Unlike `count`, it excludes uncommitted pages."""
         self._cached: OrderedDict[int, bytes] = OrderedDict()
         self.pinned = Counter([0])
-        """Pages that are never evicted. Page 0 is always pinned, because SQLite may read it in the middle of a commit.
+        """How many users need each page to stay in memory. Such a page is not evicted.
+
+        Page 0 is always pinned, because SQLite may read it in the middle of a commit.
         """
         self._used = 0
         """The number of journal blocks that have been written since the journal last started over."""
@@ -149,12 +151,8 @@ class PageJournal:
 
         The result is discarded if the journal starts over during the read, so check with `get` afterwards.
         """
-        # Read the aligned group of pages that contains this one. It must end with the stripe's pages, because the next
-        # page is not adjacent on the volume.
-        within = number % self.layout.index
         before = self._superblock
-        first = number - within % _READ_AHEAD_PAGES
-        count = min(_READ_AHEAD_PAGES, self.layout.index - first % self.layout.index)
+        first, count = _read_ahead_group(number, pages_per_stripe=self.layout.index)
         try:
             data = await self._device.read(self.layout.home(first), count)
         # The corrupt block may be one of the neighbors, so read this page alone.
@@ -177,7 +175,8 @@ class PageJournal:
         self._device.check()
         if not self._syncing:
             self._syncing = True
-            # Nobody waits for the loop's result. Cancelling that future does not stop the loop.
+            # The loop runs in a task, so it finds the waiter that is added below. It reports only through the waiters.
+            # Cancelling the future that `start` returns discards its result, and does not stop it.
             unused_result = self._device.start(self._sync_loop())
             unused_result.cancel()
         self._waiting.append(waiter := asyncio.get_running_loop().create_future())
@@ -258,6 +257,17 @@ class PageJournal:
         await self._device.write(stripe * self.layout.stripe, self._superblock.encode())
 
 
+def _read_ahead_group(page: int, *, pages_per_stripe: int) -> tuple[int, int]:
+    """Return the first page and the length of the group of pages that is read together with `page`.
+
+    A group never spans two stripes, whose pages are not adjacent on the volume. With 40 pages per stripe, the groups
+    begin at 0, 16, 32, 40, 56 and so on, and the one at 32 has only 8 pages.
+    """
+    stripe_start = page - page % pages_per_stripe
+    first = page - (page - stripe_start) % _READ_AHEAD_PAGES
+    return first, min(_READ_AHEAD_PAGES, stripe_start + pages_per_stripe - first)
+
+
 async def _write_superblock(device: Device, layout: Layout, block: bytes) -> None:
     """Write the superblock and then its backup.
 
@@ -269,12 +279,19 @@ async def _write_superblock(device: Device, layout: Layout, block: bytes) -> Non
 
 async def _is_blank(device: Device, layout: Layout) -> bool:
     """Return whether the volume has zeros wherever a store or other content would have left a trace."""
-    if layout.next_data(0, device.size) is None:
+    has_room_for_objects = layout.next_data(0, device.size) is not None
+    if not has_room_for_objects:
         raise FailedPrecondition(
             f"the volume is too small for objects: it needs more than {layout.data(0) * BLOCK_SIZE} bytes",
             where=device.where,
             todo="Extend the volume",
         )
     stripes = range(layout.stripe, device.size, layout.stripe)[:_STRIPES_PROBED]
-    places = [(0, layout.lap_blocks), (layout.home(0), 1), (layout.backup, 2), *((start, 1) for start in stripes)]
+    # Each place is an address and a length, in blocks.
+    places = [
+        (0, layout.lap_blocks),  # The superblock and the start of the journal.
+        (layout.home(0), 1),  # The first page of the index.
+        (layout.backup, 2),  # The superblock's backup, and the first block of object data, which follows it.
+        *((start, 1) for start in stripes),  # The copies that `begin_stripe` writes.
+    ]
     return all(bytes(data) == bytes(len(data)) for data in await gather_all([device.read(*place) for place in places]))

@@ -79,6 +79,7 @@ async def check(
         finally:
             await store.close()
     except (Corruption, FailedPrecondition, Unavailable) as error:
+        # The store reports a damaged index as Unavailable too, with Corruption or an SQLite error as the cause.
         if isinstance(error, Unavailable) and not isinstance(error.__cause__, (Corruption, apsw.Error)):
             # The volume did not answer, which says nothing about the state of the index.
             raise
@@ -86,6 +87,9 @@ async def check(
     report = Report(
         len(entries), problems, allocation_unit=superblock.layout.unit * BLOCK_SIZE, free_map_seconds=now() - started
     )
+
+    if not data:
+        return report
 
     async def verify(namespace: int, name: str, entry: IndexEntry) -> None:
         at = footer.address(entry)
@@ -97,7 +101,7 @@ async def check(
             report.damaged.append(f"{namespace}/{name}")
             report.objects -= 1
 
-    for at in range(0, len(entries) if data else 0, _MAX_CONCURRENT_OBJECTS):
+    for at in range(0, len(entries), _MAX_CONCURRENT_OBJECTS):
         await gather_all([verify(*each) for each in entries[at : at + _MAX_CONCURRENT_OBJECTS]])
     report.damaged.sort()
     return report

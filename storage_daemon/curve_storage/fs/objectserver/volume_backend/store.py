@@ -5,6 +5,9 @@ SQLite database on the same volume, with each object's extents and the free spac
 memory, and `_pages.sync` makes that durable. The *footer* at the end of each object describes it, so that a lost index
 can be rebuilt.
 
+The store puts the volume into use one region at a time, as it needs space for objects or for the index.
+`_allocator.end` is the block address up to which it has done so.
+
 A put writes its data to free blocks first, and then records them in the index, so acknowledged data is never
 overwritten. The blocks of a removed object are *erased*, which destroys its footer, before they are used again. While
 blocks are written or erased, they are free in the index, and must be *reserved* so that no other put takes them. No
@@ -189,9 +192,13 @@ class VolumeObjectStore:
     async def usable_space(self) -> StoreSpace:
         """Return `space`, but with no free bytes if the index cannot take another object."""
         index_full = await self._database.run(self._allocator.is_index_full)
-        if index_full and self._layout.next_data(self._allocator.end, self._device.size) is None:
+        if index_full and not self._has_unused_region():
             return self.space()._replace(free=0)
         return self.space()
+
+    def _has_unused_region(self) -> bool:
+        """Return whether more of the volume can be put into use, which may make room for the index too."""
+        return self._layout.next_data(self._allocator.end, self._device.size) is not None
 
     async def close(self) -> None:
         """Close the store without writing or waiting. Calls in progress raise Unavailable. This is idempotent."""
@@ -218,6 +225,7 @@ class VolumeObjectStore:
                 return await self._pages.sync()
             raise
         if replaced_extents is None:
+            # The namespace is missing, so the object was not recorded. A rebuild must not find its footer either.
             await self._io.erase(extents)
             raise self._missing_namespace_error(namespace)
         # This also makes the index durable, even if nothing was replaced.

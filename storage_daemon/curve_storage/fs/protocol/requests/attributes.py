@@ -1,4 +1,15 @@
-"""Requests for an inode's owner, mode, size, timestamps and extended attributes."""
+"""Requests for an inode's owner, mode, size, timestamps and extended attributes.
+
+A request's `traits` tell mounts and metaservers how to treat it. They describe the most that it can do, and a comment
+names any exception for certain values of its fields.
+
+    changes        What it changes in a file. A change of CONTENT fails if the mount has lost a lock on that file.
+    under_lease    JOURNAL: a mount with a write lease on the inode applies it locally, and sends it later.
+    when_full      Whether it runs or fails while a metaserver's disk is full.
+    local_copy     A mount with a write lease on the inode answers it from its own copy.
+    read_cache     A mount acquires a read lease for it, and keeps the reply while that lasts.
+    kernel_caches  The mount's kernel may cache the reply, so the mount must be told when others change the inode.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +48,7 @@ class SetAttributes(BaseCommand[InodeReply], tag=10):
     mtime: Time | None = None
     drop_setid: bool = False
 
-    # Without `size`, it changes only attributes.
+    # Exception: without `size`, it changes only attributes, and not CONTENT.
     traits = CommandTraits(
         sender=Sender.WRITING_MOUNT,
         changes=Changes.CONTENT,
@@ -60,7 +71,7 @@ class SetXattr(BaseCommand[InodeReply], tag=11):
     flags: Uint32 = 0
     drop_setgid: bool = False
 
-    # A removal runs even while the disk is full.
+    # Exception: a removal frees space, so it runs even while the disk is full. The kernel gets no inode to cache.
     traits = CommandTraits(
         sender=Sender.WRITING_MOUNT,
         changes=Changes.ATTRIBUTES,
@@ -76,7 +87,7 @@ class GetInode(BaseQuery[InodeReply], tag=65):
     ino: Number
     uncached: bool = False
 
-    # With `uncached`, the kernel does not cache the reply.
+    # Exception: `kernel_caches` does not apply with `uncached`.
     traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=True)
 
 

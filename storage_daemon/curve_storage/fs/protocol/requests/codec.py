@@ -58,6 +58,7 @@ decode_query: Final = msgspec.msgpack.Decoder(Query).decode
 # `ReleaseInode` occurs only in journals, so it is not a `Command` that can be sent on its own.
 _COMMANDS: Final = frozenset({*get_args(Command), *get_args(leases.JournaledCommand)})
 _QUERIES: Final = frozenset(get_args(Query))
+# A request names its reply as the type argument of its base class, as in `class EndSession(BaseCommand[Reply])`.
 _REPLY_TYPES: Final[dict[type, Any]] = {
     request: get_args(request.__orig_bases__[0])[0] for request in _COMMANDS | _QUERIES
 }

@@ -1,4 +1,8 @@
-"""Requests for the garbage collection of unlinked inodes and unreferenced objects."""
+"""Requests for the garbage collection of unlinked inodes and unreferenced objects.
+
+Opening a file needs no request, so a partition does not know who has an unlinked file open. Mounts report such files
+periodically, and an inode is normally kept for the *retention period* after it was unlinked or last reported.
+"""
 
 from __future__ import annotations
 
@@ -92,8 +96,9 @@ class CollectGarbage(BaseCommand[Reply], tag=17):
     Attributes:
         deleted: The keys of garbage slices whose objects have been deleted.
         postponed: The keys of garbage slices whose objects the object store refused to delete.
-        early: Do not wait for the end of the retention period. See `fs.metadata.ops.unlinked_inodes`.
-        waiting: With `early`, the quota directories whose deleted files may be holding up writes.
+        early: Space is short, so remove an inode as soon as every mount has sent a report without it.
+        waiting: With `early`, the quota directories whose writers wait for space. In those, the reports of mounts that
+            are out of contact are not waited for. See `fs.metadata.ops.unlinked_inodes`.
     """
 
     deleted: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []

@@ -51,8 +51,10 @@ class SetQuota(BaseCommand[UsageReply], tag=3):
 class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
     """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name.
 
-    Partition 0 chooses among the partition numbers in `candidates`. If it chooses another partition, it only replies
-    with a referral. The other partitions fail with EREMOTE unless they have accepted the name.
+    Partition 0, which holds the root directory, chooses the one of the `candidates` that has the fewest quota
+    directories. If that is itself, it creates the directory. Otherwise it only adds a referral and replies with that.
+    The client then sends `AcceptName` to the chosen partition, and repeats this command there. Without `AcceptName`,
+    that partition fails with EREMOTE, so that no name exists in two partitions.
     """
 
     name: bytes
@@ -70,8 +72,8 @@ class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
 class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
     """Remove a quota directory's name and quota. It goes to the trash, or its contents are deleted.
 
-    The directory is identified by its inode number and `QuotaDirectory.restores`, so that a delayed duplicate cannot
-    delete a newer or restored one of that name.
+    The directory is identified by its inode number and by how often it has been restored from the trash (`restores`),
+    so that a delayed duplicate cannot delete a newer or restored one of that name.
     """
 
     ino: Number

@@ -1,4 +1,9 @@
-"""Requests that change file content and find its slices."""
+"""Requests that change file content and find its slices.
+
+A *chunk* is 64 MiB of a file here, and no slice spans two of them. The `traits` of a request declare how mounts and
+metaservers treat it, such as who may send it and whether it still runs on a full disk (`when_full`). Under a write
+lease, a mount either records a command in its journal, or releases the lease before it sends it (`under_lease`).
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,8 @@ class Write(BaseCommand[InodeReply], tag=12):
 
 class Append(BaseCommand[InodeReply], tag=13):
     """Add slices consecutively at the end of the file, ignoring their offsets.
+
+    The slices are those of one write, which the mount splits in two if it expects a chunk boundary within it.
 
     Fails with ERANGE if a slice would cross a chunk boundary there. The reply then contains the inode with the current
     size.

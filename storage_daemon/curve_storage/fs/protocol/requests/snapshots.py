@@ -2,6 +2,17 @@
 
 A snapshot stores the inodes, names and slices of its source in *pages*. Its *capture* is the time during which it is
 being taken. It has a name only while it is complete, and is *unnamed* before that and after its deletion.
+
+A client takes a snapshot with these requests (see `fs.snapshots.capture`):
+
+    BeginSnapshot     Partition 0 records the unnamed snapshot.
+    BeginCapture      Each partition keeps the slices that are removed from the source, and grants no leases there.
+    QuiesceWriters    The mounts send their local changes and give up their write leases.
+                      The client then opens a *view*, an unchanging image of each partition.
+    ResumeWriters     The mounts continue.
+    AddSnapshotPage   The client stores what it reads with `ReadView`, one page at a time.
+    EndCapture        The partitions stop keeping removed slices.
+    CommitSnapshot    Partition 0 gives the snapshot its name.
 """
 
 from __future__ import annotations
@@ -41,17 +52,27 @@ class SnapshotPageReply(Reply):
 
 
 class SnapshotSpaceReply(Reply):
-    """What the snapshots of a quota directory and of its tenant hold, and what they may hold, in bytes.
+    """The figures, in bytes, from which a client decides whether a quota directory may get another snapshot.
+
+    Snapshots *hold* the data that the files have overwritten or deleted since. A directory's *tenant* is the namespace
+    of its PVC. Three limits apply:
+
+        Limit on                               Cost                    Limit
+        the directory's snapshots              `held` + `inherited`    a multiple of the size of `directory`
+        those of the tenant's deleted ones     `held_by_deleted`       `deleted_limit`
+        the object store                       `held` + growth         `store_room`
+
+    The growth that another snapshot is expected to cause is the smaller of `held` and `unshared`.
 
     Attributes:
-        directory: The quota directory, which has the limit for `held`.
-        held: Its `SpaceUsage.held_bytes`.
+        held: What the directory's snapshots hold, including their own metadata.
         unshared: The data of its files that no snapshot or clone refers to yet.
-        held_by_deleted: What the snapshots of its tenant's deleted quota directories in the partition hold.
-        deleted_limit: The limit for that, or None if there is none or this directory's own limit covers it.
+        held_by_deleted: This counts only the directories in this partition.
+        deleted_limit: The sum of the limits of the tenant's existing directories. It is None if there is nothing to
+            check, because this directory has no limit or its limit alone covers `held_by_deleted`.
         store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
-        inherited: If it is a clone, what snapshots hold of its deleted sources, less what it still reads of that. Only
-            one clone of each source is charged for this; see `fs.metadata.ops.successors`.
+        inherited: The cost that a clone takes over from its deleted source. If snapshots keep 10 GiB of the source and
+            the clone's files still use 7 GiB of that, it is 3 GiB. Only one clone of each source is charged.
     """
 
     directory: QuotaDirectory | None = None
@@ -217,8 +238,9 @@ class GetSnapshotSpace(BaseQuery[SnapshotSpaceReply], tag=120):
 class ReadView(BaseQuery[ViewReply], tag=119):
     """Return the first keys and values within sorted key ranges, from a point-in-time view of the partition.
 
-    The view is closed with `ExportPage`. Fails with ESTALE if the view does not exist and `create` is not set, and with
-    EBUSY if too many views are open.
+    `view` is an ID that the client chooses. Metadata exports use the same views, so one is closed with their request,
+    `ExportPage(view, after=None)`. Fails with ESTALE if the view does not exist and `create` is not set, and with EBUSY
+    if too many views are open.
     """
 
     view: Number

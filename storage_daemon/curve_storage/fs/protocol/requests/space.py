@@ -1,4 +1,9 @@
-"""Requests that report and share the free space of the object store."""
+"""Requests that report and share the free space of the object store.
+
+The maintenance worker frees two kinds of data. *Hidden* bytes were overwritten or truncated, and wait for compaction.
+*Pending* bytes wait for garbage collection. *Inline* data is stored in the metadata instead of the object store, and an
+*orphaned* object is one that no metadata refers to. Each request's `traits` say who may send it and how it is handled.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +167,7 @@ class GetSpace(BaseQuery[SpaceReply], tag=79):
     """Return the space usage, with one page of the quota directories whose inode number is at least `first`.
 
     Only the first page has `usage` and `trash_due`, whose cost grows with the number of quota directories.
-    `disk_nearly_full` is as in `ExpireTrash`.
+    The leader fills in `disk_nearly_full`, which says whether a disk of the copyset is short of space.
     """
 
     first: Number = 0

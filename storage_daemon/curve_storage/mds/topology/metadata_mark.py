@@ -1,0 +1,97 @@
+"""The version of the MDS metadata that a chunkserver has seen (its *mark*), and what follows from it.
+
+The MDS versions its metadata with a counter, the *stamp*. Each leadership term issues a run of stamps, and the metadata
+lists the terms that led to it. A chunkserver stores the newest mark on its disk, and reports it in every heartbeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+KEPT_TERMS = 512
+"""The number of recent leadership terms that the cluster record lists."""
+
+
+class MetadataMark(NamedTuple):
+    """The newest version of the MDS metadata that a chunkserver has seen, as stored on its disk.
+
+    All fields are empty if the chunkserver has not received a version yet.
+
+    Attributes:
+        cluster: The cluster ID.
+        term: The random ID of the MDS leadership term in which the version was issued.
+        stamp: The version number, which increases as the metadata changes.
+        chunkservers: A bitmap of the IDs of the chunkservers and metaservers that were not retired at that version.
+        pools: A bitmap of the IDs of the pools at that version.
+    """
+
+    cluster: str = ""
+    term: int = 0
+    stamp: int = 0
+    chunkservers: bytes = b""
+    pools: bytes = b""
+
+
+NO_MARK = MetadataMark()
+
+
+def to_bitmap(ids: Iterable[int]) -> bytes:
+    bits = sum(1 << each for each in ids)
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
+def _from_bitmap(bitmap: bytes) -> set[int]:
+    numbers: set[int] = set()
+    for at, byte in enumerate(bitmap):
+        if byte:
+            numbers.update(8 * at + bit for bit in range(8) if byte >> bit & 1)
+    return numbers
+
+
+def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: MetadataMark, settled: int = 0) -> bool:
+    """Return whether a chunkserver has seen a metadata version that etcd lacks, which means that etcd lost changes.
+
+    For example, with the terms (A, 1) and (B, 10) and a `newest` of 12, term A has issued 1 to 9, and term B 10 to 12.
+    The marks (A, 9) and (B, 12) fit. (A, 10), (B, 13) and any mark of a term C do not.
+
+    Args:
+        terms: The (ID, first version number) of at most `KEPT_TERMS` leadership terms, oldest first.
+        newest: The current version number in etcd.
+        mark: The metadata version that the chunkserver reported.
+        settled: Version numbers up to this one are always accepted; see `ClusterRecord.settled`.
+    """
+    if mark.stamp <= settled:
+        return False
+    first_versions = [first for _, first in terms]
+    for position, (term, _) in enumerate(terms):
+        if term == mark.term:
+            last = first_versions[position + 1] - 1 if position + 1 < len(terms) else newest
+            return mark.stamp > last
+    # An unknown term is from a lost history, unless it is so old that etcd no longer lists it.
+    forgotten = len(terms) >= KEPT_TERMS and mark.stamp < first_versions[0]
+    return not forgotten
+
+
+class NewestMarks:
+    """Keeps the reported marks with the highest stamp.
+
+    From them a restore learns of the chunkservers and pools that were added after the backup, even if all their disks
+    are down.
+    """
+
+    def __init__(self) -> None:
+        self._marks: set[MetadataMark] = set()
+
+    def add(self, mark: MetadataMark) -> None:
+        # The mark in a registration has no bitmaps.
+        if mark.chunkservers and mark not in self._marks:
+            marks = {*self._marks, mark}
+            newest = max(each.stamp for each in marks)
+            self._marks = {each for each in marks if each.stamp == newest}
+
+    def chunkserver_ids(self) -> set[int]:
+        return {each for mark in self._marks for each in _from_bitmap(mark.chunkservers)}
+
+    def pool_ids(self) -> set[int]:
+        return {each for mark in self._marks for each in _from_bitmap(mark.pools)}

@@ -1,0 +1,127 @@
+"""Issue the version numbers (*stamps*) of the MDS metadata during one leadership term.
+
+Chunkservers store the newest stamp in a *mark*, by which `metadata_version` detects that etcd has lost changes. The
+stamp rises on three occasions:
+
+    The term begins.                      By 1, and the term is added to the history in the cluster record.
+    The metadata has changed.             By 1, at most every STAMP_INTERVAL.
+    Most chunkservers have accepted it.   By STAMP_JUMP, once in each term.
+
+The jump *settles* the metadata: any other history is abandoned. Marks up to `ClusterRecord.settled` are no longer
+checked, so a chunkserver that returns with a mark from such a history is accepted again.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import CounterRecord
+from curve_storage.mds.topology.confirmation import Confirmation
+from curve_storage.mds.topology.metadata_mark import KEPT_TERMS, NO_MARK, MetadataMark, to_bitmap
+from curve_storage.mds.view.builder import RETIRED
+
+STAMP = "stamp"
+"""The name of the etcd counter that holds the version number of the metadata, which is called the stamp.
+
+The counter's field `reserved` is simply the current stamp.
+"""
+STAMP_INTERVAL = 2.0
+"""Seconds between increments of the metadata version while the metadata changes.
+
+If etcd loses only changes that were made after the last increment, that is not detected.
+"""
+STAMP_JUMP = 1 << 20
+"""How far the metadata version jumps in order to exceed every version that lost metadata may have reached.
+
+This covers more than three weeks of continuous changes.
+"""
+
+
+class StampIssuer:
+    """Raises the stamp in etcd. `confirmation` tells which chunkservers have accepted the metadata as up to date."""
+
+    def __init__(self, context: MdsContext, confirmation: Confirmation) -> None:
+        self._context = context
+        self._confirmation = confirmation
+        self._begun = False
+        self._settled = False
+        self._mark = NO_MARK
+        # `state.commits` counts the changes of the metadata. These are its values when the stamp was last raised, and
+        # when `_mark` was computed.
+        self._commits_at_stamp = 0
+        self._commits_at_mark = -1
+
+    async def begin(self) -> None:
+        """Add this leadership term to the list in etcd, with a random ID and its first stamp."""
+        cluster = self._context.tables.cluster
+        assert cluster is not None
+        first = self._context.tables.counters.get(STAMP, 0) + 1
+        term_id = self._context.rng.getrandbits(63) or 1
+        terms = (*cluster.terms, (term_id, first))[-KEPT_TERMS:]
+        await self._context.state.commit(
+            msgspec.structs.replace(cluster, terms=terms), CounterRecord(name=STAMP, reserved=first)
+        )
+        self._begun = True
+        self._commits_at_stamp = self._context.state.commits
+
+    async def advance(self, highest_reported: int) -> None:
+        """Raise the stamp if that is due. `highest_reported` is the highest one that a chunkserver has seen."""
+        state = self._context.state
+        if not self._begun:
+            return await self.begin()
+        if not self._settled and self._may_settle():
+            return await self._settle(highest_reported)
+        if state.commits == self._commits_at_stamp:
+            return
+        await state.commit(CounterRecord(name=STAMP, reserved=self._context.tables.counters[STAMP] + 1))
+        self._commits_at_stamp = state.commits
+
+    def _may_settle(self) -> bool:
+        """Return whether to abandon all other histories now. This happens at most once in each term.
+
+        The MDS cannot know whether such a history exists, because only chunkservers that are down may have seen it. It
+        therefore waits until those count as offline, and requires a majority to have accepted this one.
+        """
+        config = self._context.config
+        if not self._confirmation.is_confirmed:
+            return False
+        age = self._context.clock.monotonic() - self._context.monitor.started
+        # A witness is a chunkserver that has presented a matching mark in this term.
+        witnesses, known = self._confirmation.count()
+        has_majority = 2 * witnesses > known
+        return has_majority and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
+
+    async def _settle(self, highest_reported: int) -> None:
+        """Declare this metadata authoritative, by raising its version above any that lost metadata may have reached.
+
+        From then on, a chunkserver that returns with a version from lost metadata no longer stops the MDS from serving.
+        """
+        cluster = self._context.tables.cluster
+        assert cluster is not None
+        settled = max(self._context.tables.counters[STAMP], highest_reported) + STAMP_JUMP
+        await self._context.state.commit(
+            msgspec.structs.replace(cluster, settled=settled), CounterRecord(name=STAMP, reserved=settled + 1)
+        )
+        self._settled = True
+        self._commits_at_stamp = self._context.state.commits
+
+    def mark(self) -> MetadataMark:
+        """Return the current metadata version, for chunkservers to store on their disks.
+
+        It is already durable in etcd.
+
+        The result is empty until enough chunkservers have confirmed that the metadata is up to date. If they stored a
+        version of metadata that is rejected a moment later, it would make the newest metadata look outdated.
+        """
+        state = self._context.state
+        tables = self._context.tables
+        assert tables.cluster is not None
+        if not (self._begun and self._confirmation.is_confirmed):
+            return NO_MARK
+        if self._commits_at_mark != state.commits:
+            in_use = (record.id for record in tables.chunkservers.values() if record.admin != RETIRED)
+            version = tables.cluster.cluster_id, tables.cluster.terms[-1][0], tables.counters[STAMP]
+            self._mark = MetadataMark(*version, to_bitmap(in_use), to_bitmap(tables.pools))
+            self._commits_at_mark = state.commits
+        return self._mark

@@ -1,0 +1,46 @@
+"""Draw conclusions from this site's volumes and snapshots. This performs no I/O.
+
+A *point* is a group of snapshots, one for each volume at the same instant. Newer points have greater IDs, and an ID's
+`author` is the site that has taken the point. A point is *incomplete* if snapshots of it are missing. A volume is
+*marked* with a point (`AtPoint`) while it is attached to the replication and has exactly that point's data.
+"""
+
+from __future__ import annotations
+
+from curve_storage.model.standby_content import AtPoint, PointId
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes
+
+
+def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
+    """Return the points whose snapshots backups or full copies are reading."""
+    tasks = local.context.table.tasks.values()
+    being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
+    return frozenset(
+        key
+        for key, point in local.points.items()
+        if any((each.volume_id, each.sn) in being_read for each in point.snapshots.values())
+    )
+
+
+def is_at_newest_point(local: LocalVolumes) -> bool:
+    """Return whether all volumes are held and equal the newest complete point."""
+    return bool(local.points) and local.find_marked_point() == max(local.points)
+
+
+def has_lost_volume(local: LocalVolumes) -> bool:
+    """Return whether the incomplete point was complete once. If it has no snapshots, they were never taken."""
+    return bool(local.incomplete and local.incomplete.snapshots)
+
+
+def is_demotion_interrupted(local: LocalVolumes) -> bool:
+    """Return whether a demotion has marked all volumes with a new point, but has not taken its snapshots."""
+    marked_with = []
+    for member in local.record.active.values():
+        content = local.content(member)
+        # Only a demotion marks a volume with a point of this site. A received point has the other site as author.
+        if not isinstance(content, AtPoint) or content.point.author != local.record.settings.id:
+            return False
+        marked_with.append(content.point)
+    # One remaining snapshot shows that a point was taken. Taking it again would hide the loss of a volume.
+    taken = [key for key, point in local.all_points.items() if point.snapshots]
+    return bool(marked_with) and all(each < max(marked_with) for each in taken)

@@ -1,0 +1,84 @@
+"""Add the content that a backup has read to its packs, unless equal content is stored already.
+
+A *piece* is a unit of content, and its *digest* is the SHA-256 of that. Its stored copies, the *blobs*, are joined into
+*packs*. Its `number` is its place in a volume, and its *hint* lets the next backup recognize it without reading it.
+Those two describe one use of the content, so pieces that share blobs differ in them. A *page* is a group of pieces.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from curve_storage.snapshotclone.steps.earlier_pages import KnownPieces
+from curve_storage.snapshotclone.steps.packs import PackWriter
+from curve_storage.snapshotclone.store import format
+from curve_storage.snapshotclone.store.format import Content, Page, Piece
+from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece, make_hint
+
+
+def _compress_unless_zeros(contents: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Compress each of these contents, by its digest, and leave out those that consist of zeros."""
+    return {digest: format.compress(data) for digest, data in contents.items() if data != bytes(len(data))}
+
+
+class NewPieces:
+    """Stores pieces, and remembers them until `forget` is called, so that repeated content is stored once."""
+
+    def __init__(self, packs: PackWriter) -> None:
+        self._packs = packs
+        self._recent: dict[bytes, Piece] = {}
+
+    @property
+    def has_stored_any(self) -> bool:
+        """Whether anything has been stored since the last `forget`."""
+        return bool(self._recent)
+
+    def forget(self) -> None:
+        """Free the memory of the stored pieces. A duplicate that is missed afterwards only costs space."""
+        self._recent = {}
+
+    async def store(
+        self, content: Content, batch: Sequence[SourcePiece[Any]], contents: list[bytes], known: KnownPieces
+    ) -> list[Piece]:
+        """Return the pieces for what was read, and add those to packs whose content is not stored yet."""
+
+        # The loss of metadata would affect many files, so it is stored twice.
+        copies = 2 if content is Content.FILE_METADATA else 1
+
+        def find(digest: bytes) -> Piece | None:
+            """Return a stored piece with this content that can be shared. One of zeros has no blobs."""
+            old = self._recent.get(digest) or known.by_digest.get(digest)
+            # Share only a piece with as many copies, so that metadata never relies on a single one.
+            if old is not None and len(old.blobs) in (0, copies) and known.is_usable(old):
+                return old
+            return None
+
+        digests = await asyncio.to_thread(lambda: [hashlib.sha256(data).digest() for data in contents])
+        new = {digest: data for digest, data in zip(digests, contents, strict=True) if not find(digest)}
+        compressed = await asyncio.to_thread(_compress_unless_zeros, new)
+        for digest, data in new.items():
+            # Another worker may have stored the same content during the compression.
+            if not find(digest):
+                blobs = self._packs.add_blobs(compressed[digest], copies) if digest in compressed else ()
+                self._recent[digest] = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=b"")
+        pieces = []
+        for each, digest in zip(batch, digests, strict=True):
+            stored = find(digest)
+            assert stored is not None
+            pieces.append(replace(stored, number=each.number, hint=make_hint(each.identity, digest)))
+        return pieces
+
+    def store_listing(self, source: SourcePage[Any], pieces: list[Piece], *, is_complete: bool) -> Page:
+        """Store the list of a page's pieces twice. An incomplete page gets no hint, so it is never shared whole."""
+        data = format.encode_pieces(pieces)
+        digest = hashlib.sha256(data).digest()
+        hint = make_hint(source.identity, digest) if is_complete else b""
+        blobs = self._packs.add_blobs(format.compress(data), copies=2)
+        listing = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=hint)
+        self._recent[digest] = listing
+        return Page(source.content, source.key, sum(piece.size for piece in pieces), listing, format.uses_of(pieces))
