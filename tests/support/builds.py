@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "96439d2d4e98cb4d1a2256757e7b7f5759f85cfb"
+PREVIOUS_COMMIT = "d8250057758c458ab117728a69fb6e5be0169ae0"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
