@@ -163,7 +163,8 @@ def evaluate(survey: Survey) -> list[Check]:
             checks.append(Check(node, "probe pod", "failed", facts.what, facts.todo))
         else:
             # The reference is the median node, because this computer's clock may be the wrong one.
-            checks += _check_node(node, facts, *sorted(clocks)[len(clocks) // 2])
+            median_offset, median_error = sorted(clocks)[len(clocks) // 2]
+            checks += _check_node(node, facts, median_offset, median_error)
     return checks
 
 

@@ -215,6 +215,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             try:
                 reply.usage.extend(await usage_of(path, USAGE_TIMEOUT))
             except (DeadlineExceeded, Internal) as error:
+                # BROKEN means that the file system is read-only or has shut down, which `condition` already reports.
                 if attachment.health != host.HEALTH_BROKEN:
                     condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
                 # The kubelet ignores a reply without usage, including its condition.
@@ -264,6 +265,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 raise NotFound("there is no such path", where=path, todo="Pass the path of the published volume")
             required_bytes = request.capacity_range.required_bytes
             attachment = await self._host.resize(attachment.volume_id, required_bytes)
+            # The device has grown. Grow its file system too, unless it is a raw block volume or mounted read-only.
             mount = mounts.mount_at(path) or mounts.mount_at(request.staging_target_path or path)
             if not mounts.is_block(path) and mount is not None:
                 if mount.device_number != mounts.device_number(attachment.device):

@@ -134,12 +134,12 @@ class Stager:
                 "any other pod manually",
             )
         await mounts.unmount(staging)
+        # This drops the mount's copies in other namespaces. A raw block volume has no mount here, and so no copies.
         if not block:
             mounts.remove_mount_point(staging)
-        # This fails while any container still has the old file system, which a new mount would share.
-        await self._detach_unusable(
-            volume_id.parse(csi_id).number, Unavailable(f"the volume {defect} on this node"), csi_id
-        )
+        # Detaching fails while any container still has the old file system, which a new mount would share.
+        reason_to_report = Unavailable(f"the volume {defect} on this node")
+        await self._detach_unusable(volume_id.parse(csi_id).number, reason_to_report, csi_id)
 
     async def _detach_unusable(self, number: int, reason: BaseException, where: str) -> None:
         """Detach a volume after staging has failed, or because its attachment is dead.

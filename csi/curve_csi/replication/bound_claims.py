@@ -64,7 +64,8 @@ def _has_missed_its_data(case: ClaimCase) -> bool:
     # The PVC was bound without a conflict. Only the last data that arrives before a promotion can bring another source.
     if last.state != "Conflict" and last.bound_to:
         return case.standing is Standing.JUST_PROMOTED and differs_from_source
-    # The PVC was waiting for the data, and has been bound since the last round.
+    # The PVC has got this volume since the last round. Before, it was waiting for the data: either unbound, or in a
+    # conflict over another volume, after which the user has created it again.
     return not _has_got_the_awaited_volume(case)
 
 

@@ -10,8 +10,8 @@ and is removed at the end. The temporary objects are kept as follows:
     binding_pod    An idle pod that triggers provisioning     kept      removed     kept        removed
 
 The source stays bound so that deleting it cannot remove the record. The other three must be gone before the user's PVC
-switches to the copy, which the pod could otherwise overwrite. A cancelled migration returns to the source, which the
-pod only reads, so it gives the user's PVC its volume back first.
+switches to the copy, which the pod could otherwise overwrite. After a cancellation, the user's PVC returns to the
+source instead. The pod only reads that volume, so the clean-up can wait until the PVC has it and the record is gone.
 """
 
 from __future__ import annotations

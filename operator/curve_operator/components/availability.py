@@ -134,12 +134,15 @@ def _find_current_node(observed: ObservedCluster, daemon: str) -> str:
     for pod in observed.pods_of(daemon):
         if node := pod.spec.node_name:
             return node
-    # The pod has found no other node. If it counted as being elsewhere, it would block the drain that has evicted it.
+    # The pod has no node, for example because `kubectl drain n1` has evicted it and no other node has room. Count it as
+    # still being on n1. As a degraded domain elsewhere, it would forbid the remaining evictions from n1.
     return _guess_draining_node(observed)
 
 
 def _guess_draining_node(observed: ObservedCluster) -> str:
     """Return a cordoned node that has daemons of the cluster, preferably one on which a daemon is down already."""
+    # A daemon is *pinned* to the node that has its host path, which is known even while it has no pod. Daemons of local
+    # pools are left out, as in `assess_pools`.
     node_of_pinned = {}
     for item in observed.objects.of_kind(StatefulSet):
         if not is_local(item) and (node_and_path := host_path(item)):

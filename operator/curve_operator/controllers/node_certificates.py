@@ -124,8 +124,8 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
     request = from_manifest(CertificateSigningRequest, manifest)
 
     async def add_condition(condition_type: str, message: str) -> None:
-        # If the CSR already has a condition, it was approved earlier. An approval cannot be withdrawn, so a denial is
-        # recorded as Failed.
+        # A CSR with any condition but Approved is finished and never gets here, so one with a condition was approved
+        # but not signed. An approval cannot be withdrawn, so a denial is then recorded as Failed.
         if request.status.conditions:
             if condition_type == "Approved":
                 return
@@ -153,8 +153,8 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
             raise PermissionDenied(f"node {node} has the taint {names.TAINT_COMPROMISED}")
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)
-    # The CA comes last. Otherwise a compromised node's requests for a missing cluster would stay open after its
-    # isolation, and retrying them could take up each round.
+    # Without a CA, this raises and the CSR is retried after every restart of the watch. The denials therefore come
+    # first: a compromised node could otherwise keep the operator busy with CSRs for a cluster that does not exist.
     authority = await _authority(kube, signer, cluster)
     holder = Caller(CallerRole.NODE, node) if requester.role is CallerRole.NODE else Caller(requester.role)
     try:

@@ -109,8 +109,11 @@ class PayloadStore(Protocol):
         """Return the parts of the external payload of `entry` that applying `other` may overwrite or delete.
 
         When `load` reports missing parts, the leader asks this about the later entries. If none of them accounts for a
-        part, the disk has lost it. The leader also asks before it appends `other` while `entry` is uncommitted. `entry`
-        may then be any large command, of which only the header is given.
+        part, the disk has lost it.
+
+        The leader also asks before it appends `other` while `entry` is uncommitted, and holds `other` back if they
+        overlap. After a restart, an overwritten payload thus proves that its entry was committed. For this question,
+        `entry` may be any large command, of which only the header is given.
         """
         ...
 

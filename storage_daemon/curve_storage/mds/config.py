@@ -38,10 +38,10 @@ class SchedulersConfig(ConfigModel):
     """
 
     interval: float = Field(default=2.0, gt=0)
-    recover: bool = True
-    replica: bool = True
-    copyset: bool = True
-    leader: bool = True
+    recover: bool = True  # Replaces the replicas of lost or failed chunkservers.
+    replica: bool = True  # Adds missing replicas and removes surplus ones.
+    copyset: bool = True  # Adds copysets, balances data, and empties draining chunkservers.
+    leader: bool = True  # Balances leaders.
     level: bool = Field(
         default=True, description="Raise the feature level automatically when all daemons support a higher one"
     )
@@ -65,7 +65,7 @@ class SchedulersConfig(ConfigModel):
 
 
 class MdsConfig(ConfigModel):
-    """The configuration of one MDS process."""
+    """The configuration of one MDS process. Durations are in seconds."""
 
     name: str = Field(min_length=1)
     cluster_id: str = Field(
@@ -95,9 +95,11 @@ class MdsConfig(ConfigModel):
         description="Serve the metadata even if chunkservers have seen a newer version of it. Data that was allocated "
         "since then is lost; use `curve metadata restore --in-place` instead to keep it",
     )
+    # How long the session of an open volume lasts without a renewal.
     session_ttl: float = Field(default=30.0, gt=0)
     token_ttl: float = Field(default=3600.0, gt=0, le=MAX_LIFETIME_SECONDS)
     trash_retention: float = Field(default=86400.0, ge=0)
+    # The maximum total size of a pool's volumes, as a multiple of its usable space.
     over_provisioning: float = Field(default=1.0, ge=1.0)
     min_volume_size: Size = Field(default=GiB, gt=0)
     max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0, le=MAX_SEGMENTS * SEGMENT_SIZE)
@@ -131,6 +133,7 @@ class MdsConfig(ConfigModel):
     pool_wait: float = Field(
         default=10.0, ge=0, description="Seconds that pool creation waits for the new copysets to elect leaders"
     )
+    # How long an operation waits for a volume's copysets, such as an attach for them to store the new epoch.
     fence_timeout: float = Field(default=8.0, gt=0)
     schedulers: SchedulersConfig = SchedulersConfig()
     log_level: Literal["debug", "info", "warning", "error"] = "info"

@@ -179,6 +179,7 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
     yield _FS_ERRORS.sample(statistics.errors, *labels)
     yield _FS_INFLIGHT.sample(report.inflight, *labels)
     present, _ = mount.condition()
+    # BROKEN describes the file system on a block volume, so a mount never has that condition.
     yield from (
         _FS_CONDITION.sample(each is present, *labels, each.value) for each in Health if each is not Health.BROKEN
     )

@@ -87,8 +87,9 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         return pb.Empty()
 
     async def Acquire(self, request: pb.AcquireRequest, context: Any) -> pb.Empty:
-        # This call makes this node the writer of a shared volume. Unlike the others, it ends when its caller gives up:
-        # another node may be made the writer next, and a late completion would take the volume from it.
+        # This call makes this node the writer of a shared volume. The RPC server lets a call finish even if its caller
+        # gives up, but this one must be cancelled: another node may be made the writer next, and a late completion
+        # would take the volume from it.
         task = asyncio.create_task(self._host.acquire(request.volume_id))
         context.add_done_callback(lambda _context: task.cancel())
         await task
@@ -150,6 +151,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
             version=report.version,
             health=_HEALTH[condition],
             message=message,
+            # These say why the data process is not fully protected against memory pressure.
             warnings=report.unprotected,
         )
         if state.backend is Backend.NBD:

@@ -1,7 +1,14 @@
 """Serve the reads that clients send to their nearest replica, and the read indexes that make them linearizable.
 
-`wire.replica_reads` describes the protocol and defines *read index*, *read lease* and *stamp*. A client repeats a read
-at the leader after any error here, so a replica simply refuses whatever it is not sure of.
+1. The client asks the leader for a *read index*, a log index that includes every committed write. A volume's only
+   writer also gets a *read lease*, the promise that no other node writes for a while, so that it can reuse the index.
+2. It sends its reads with that index to a replica, which answers once it has applied the index.
+
+A replica's files can be ahead of its applied entries after a restart, a Raft snapshot or a *fetch* of blocks from a
+peer. Each such event changes its *stamp*, a random number. A client must learn the stamp before it asks for the index,
+so a matching stamp means that the index includes whatever the event has brought.
+
+A client repeats a read at the leader after any error here, so a replica simply refuses whatever it is not sure of.
 
 A client is not trusted with the index. One that sends a wrong index gets outdated data of its own volume, but never
 makes a replica apply an entry.
@@ -130,8 +137,9 @@ class ReplicaReadHandlers:
         self, copyset: Copyset, meta: VectorMeta, extents: list[Extent], target: memoryview
     ) -> list[tuple[Extent, int]]:
         """Read the extents that need no waiting, and return the others. The stamp and the index must be checked."""
-        # The read index is newer than the last fetch, so it does what a read barrier does at the leader. A leader does
-        # not take a client's word for that, because its ordinary reads rely on it too.
+        # After a fetch, chunks with snapshots cannot be read until it is *confirmed* that the replica has applied what
+        # the peer had. The matching stamp and the applied index confirm that. A leader does not take a client's word
+        # for it, because its ordinary reads rely on the confirmation too. It uses a read barrier instead.
         if not copyset.leader:
             copyset.confirmed_fetches = copyset.fetches
         return self._reads.read_cached_extents(copyset, meta, extents, target)
@@ -144,6 +152,7 @@ class ReplicaReadHandlers:
         """
         if copyset.chunks.removed or not self._host.is_intact(copyset.group):
             raise _cannot_serve_error(copyset, "is out of service")
+        # An event that outdates the stamp resets it to 0.
         if not copyset.stamp:
             copyset.stamp = secrets.randbits(63) + 1
         if stamp != copyset.stamp:

@@ -257,17 +257,18 @@ class WriteHandlers:
         """
         copyset = self._check_writer(request, meta)
         if _is_new_leader(copyset):
-            retry = partial(self._retry_discard, prefix, meta)
+            retry = partial(self._open_file_and_retry, prefix, meta)
             self._context.spawn(request, self._after_election(request, copyset, retry))
             return
         check_extent(meta.offset, meta.length, CHUNK_SIZE)
         _check_sequence(meta.volume, meta.seq, meta.low)
         if not self._context.check_chunk(copyset, meta.chunk, meta.volume, wait=is_prefetched):
-            self._retry_discard(prefix, meta, request)
+            # The owner is not known yet. A wrong owner would have raised an error.
+            self._open_file_and_retry(prefix, meta, request)
         elif self._admit_sn(request, copyset, meta):
             self._host.submit(meta.group, prefix + meta.pack(), b"", partial(self._on_discarded, request, meta))
 
-    def _retry_discard(self, prefix: bytes, meta: ChunkMeta, request: Request) -> None:
+    def _open_file_and_retry(self, prefix: bytes, meta: ChunkMeta, request: Request) -> None:
         copyset = self._context.copyset(meta.group)
         self._context.spawn(request, self._prefetch_and_discard(request, copyset, prefix, meta))
 

@@ -16,6 +16,7 @@ the snapshot, no write that follows it is in the snapshot either.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final
 
 from curve_storage.block.client.restore_waiter import RestoreWaiter
@@ -66,14 +67,21 @@ class DataPath:
             CurveError: Corruption, or another error that `classify_error` does not retry.
         """
         # A volume can be used while it is being restored, and reading blocks that have not arrived raises NotRestored.
-        # `damage` is the error to raise if the blocks are still not restored after one wait.
-        damage: CurveError | None = None
-        while True:
-            try:
-                return (await self.request(_READ, group, chunk, offset, length, b"", None, 0, failure)).payload
-            except NotRestored:
-                failure = None
-            damage = await self._restore.wait(chunk, offset, length, damage)
+        try:
+            return (await self.request(_READ, group, chunk, offset, length, b"", None, 0, failure)).payload
+        except NotRestored:
+            pass
+        return await self._read_after_restore(group, chunk, offset, length)
+
+    async def _read_after_restore(self, group: int, chunk: int, offset: int, length: int) -> memoryview:
+        """Wait until the blocks are restored or known to be lost, and read them once more.
+
+        Even lost blocks are worth reading, because they may have been overwritten since.
+        """
+        error_if_still_missing = await self._restore.wait(chunk, offset, length)
+        with suppress(NotRestored):
+            return (await self.request(_READ, group, chunk, offset, length, b"", None, 0)).payload
+        raise error_if_still_missing
 
     async def mutate(
         self, kind: MessageType, group: int, chunk: int, offset: int, length: int, payload: Buffer

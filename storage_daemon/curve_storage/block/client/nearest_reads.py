@@ -3,6 +3,13 @@
 `wire.replica_reads` describes the protocol. `read_index` decides what is safe, and `replica_speed` what is fast. Only a
 reply with data is believed. After any other outcome the read goes to the leader, where `DataPath` handles all errors.
 
+A *read index* is a log index from the leader, which the replica applies before it answers. It *covers* the reads that
+began before it was requested, and with a *read lease* also later ones, for a short time. It stops covering the blocks
+that a request to the leader *touches*. Even a read does that, because it can reveal an unacknowledged write.
+
+A replica's *stamp* is a random number that changes whenever its files may have got ahead of its applied entries. An
+index is valid only for a stamp that was known before it was requested. The stamp 0 means that none is known yet.
+
 A small read never waits for a read index, because the leader could answer the read itself in that time. It goes to the
 leader, and the index is renewed in the background. A client without a read lease needs a new index for each read, so
 only its large reads go to the nearest replica. That is the case for read-only and shared volumes.

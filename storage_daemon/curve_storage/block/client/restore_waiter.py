@@ -2,7 +2,7 @@
 
 Such a volume is usable before its data has been copied from the backup. A chunkserver fails a read of blocks that have
 not arrived with NotRestored. The reader then calls `RestoreWaiter.wait` and repeats the read, once. If that fails in
-the same way, waiting longer cannot help, so the second call of `wait` raises the error that the first one has returned.
+the same way, waiting longer cannot help, so the reader raises the error that `wait` has returned.
 """
 
 from __future__ import annotations
@@ -34,22 +34,17 @@ class RestoreWaiter:
         self._stall = stall
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
 
-    async def wait(self, chunk: int, offset: int, length: int, earlier: CurveError | None) -> CurveError:
+    async def wait(self, chunk: int, offset: int, length: int) -> CurveError:
         """Wait until a range of a chunk is restored or known to be lost. The caller must then repeat its read.
 
         Even a loss may not matter, because the lost blocks may have been overwritten since.
 
-        Args:
-            earlier: What the previous call for the same read has returned, if there was one.
-
         Returns:
-            The error to pass as `earlier` if the repeated read fails with NotRestored too.
+            The error to raise if the repeated read fails with NotRestored too.
 
         Raises:
-            CurveError: `earlier`, unless that is None, or the error that has ended the session or the wait.
+            CurveError: The error that has ended the session or the wait.
         """
-        if earlier is not None:
-            raise earlier
         calls = self._calls
         backoff = Backoff(0.05, 1.0)
         key = calls.next_key()

@@ -516,8 +516,8 @@ class BlockVolume:
     def _on_session_lost(self, error: CurveError) -> None:
         if isinstance(error, InUse):
             # The session could not be reopened, because another client holds the volume for now. That is retried later.
-            # Any other error is final, and is reported as Fenced, so that callers need to handle only that.
             return
+        # Any other error is final, and is reported as Fenced, so that callers need to handle only that.
         self._calls.fail_all(
             error
             if isinstance(error, Fenced)

@@ -483,6 +483,7 @@ class RaftHost:
         replica = self.engine.groups.get(group)
         if replica is None or not replica.leading_term:
             return 0.0
+        # The first term had no earlier leader. In any other, one may have led until this member was elected.
         return float("inf") if replica.leading_term == 1 else self._monotonic() - replica.leading_since
 
     def read_barrier(self, group: int) -> asyncio.Future[None]:

@@ -422,6 +422,8 @@ class MultiRaftEngine:
         if prefetcher is None:
             return committed
         first = committed[0].index
+        # `count` is the number of entries to apply now. Those that the last prefetch has covered are not checked again,
+        # so that no entry waits twice. Only if none of them is left is the prefetcher asked.
         count = group.prefetched_index - first + 1
         if count <= 0:
             count = prefetcher.count_ready(committed)

@@ -167,6 +167,7 @@ class Replication:
             return
         progress.enter_probe(self._last_possible_match(message) + 1)
         # A probe never goes below `match`, so a follower that has lost that entry would reject it again at once.
+        # Pausing leaves the next probe to the heartbeats, which avoids a busy loop.
         has_lost_acknowledged_entry = progress.match > 0 and missing == progress.match
         progress.is_probe_paused = has_lost_acknowledged_entry
         self.replicate(message.src, progress)

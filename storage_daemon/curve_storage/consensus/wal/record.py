@@ -4,6 +4,8 @@ A record starts with a 56-byte little-endian header: magic, type, entry kind, he
 chain, group, term, index, payload length, CRC32C of the data, salt, and CRC32C of the preceding 52 bytes. The data
 follows (the command header, then the payload), padded with zeros to a multiple of 8 bytes.
 
+The *command header* is the first part of the data. It is what "header length" and "the header of CREATE" refer to.
+
 `chain` counts the records of a group and wraps to 0 after MAX_CHAIN; a gap reveals a lost record. `salt` is random for
 each segment, so that stale records in a recycled file are never mistaken for current ones.
 

@@ -138,8 +138,10 @@ def _refresh_unsynced(files: list[DiskFile]) -> None:
 
     The previous process may have died during a write, or because a write failed. Data that exists only in the page
     cache must not count as durable. This affects the newest segment (all earlier ones were synced) and any file that
-    was being recycled. After a power loss, such a file would be a live segment again, followed by a gap once later
-    segments are gone.
+    was being recycled.
+
+    For example, the header of segment 3 was erased, but only in the page cache. Without a sync, the WAL could go on to
+    recycle 4 and 5, and a power loss would then bring 3 back. The gap between 3 and 6 would look like damage.
     """
     newest: DiskFile | None = None
     newest_sequence = 0

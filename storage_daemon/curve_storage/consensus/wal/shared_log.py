@@ -80,8 +80,9 @@ class SharedLog(ReclaimingAppender):
         if self.segments:
             self._current = self.segments[-1]
             self._durable_sequence = self._current.sequence
-        # Appending to a sealed segment would overwrite the evidence that its successor was lost. A new segment instead
-        # begins with the state of every group, which includes that the group is corrupt.
+        # A segment gets a last record, its *seal*, once it has a successor. If the newest one is sealed, appending to
+        # it would overwrite the evidence that its successor was lost. A new segment instead begins with the state of
+        # every group, which includes that the group is corrupt.
         if not self.segments or self.is_end_lost:
             if not self.pool.free:
                 self.pool.prepare(beyond_limit=True)
@@ -319,7 +320,8 @@ class SharedLog(ReclaimingAppender):
             return False
         is_idle = self._end == self._end_at_last_check
         self._end_at_last_check = self._end
-        # A full segment gets no mark. The start of the next segment will serve as one.
+        # A batch needs room for two headers: its own, and that of a record. A segment without that room gets no mark.
+        # The start of the next segment will serve as one.
         is_segment_full = self._current.tail + 2 * HEADER_SIZE > self._usable_size
         if not is_idle or is_segment_full:
             return False

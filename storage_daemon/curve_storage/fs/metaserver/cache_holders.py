@@ -252,6 +252,7 @@ class CacheHolders:
         """
         # The numbers of another leader's invalidations mean nothing here.
         received = query.number if query.term == self._term else 0
+        # Both branches renew all holds of the mount, so the first also covers its unfinished invalidations.
         if query.late:
             self._hold(session, query.late)
         elif received and query.unfinished:

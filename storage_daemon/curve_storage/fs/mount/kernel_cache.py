@@ -129,6 +129,7 @@ class KernelCache:
         for ino in inos:
             self._late_until[ino] = until
             sent = self._track(ino, now)
+            # Otherwise the reply had a timeout of 0, or an invalidation has begun that waits for it and then undoes it.
             if sent.was_cacheable:
                 sent.cached_until = until
             self.names.extend(ino, until)

@@ -66,11 +66,14 @@ async def advance_past(
         chunk_ids.SERIAL: _Advance(
             max(serial_in_stamp(newest_stamp), _highest_serial(traces, restored)),
             margin=_MARGIN,
+            # Every MDS leader starts this counter from the wall time and counts on from there, so the numbers in use
+            # can be ahead of the clock. That is why the minimum includes the margin too.
             minimum=now * chunk_ids.SERIALS_PER_SECOND + _MARGIN,
         ),
         # This numbers the versions of the *facts*, the copy of a volume's records in the copysets. It needs no minimum,
         # because every MDS leader starts it from the wall time.
         VERSION: _Advance(max((each.version for each in traces), default=0), margin=_MARGIN),
+        # The minimum, one ID per second, is what skips the file systems of which no partition was reported.
         "filesystem": _Advance(max(filesystem_ids, default=0), margin=1, minimum=now),
         "chunkserver": _Advance(max([0, *chunkserver_ids]), margin=_UNSEEN_IDS),
         "pool": _Advance(max(reported_pool_ids, default=0), margin=_UNSEEN_IDS),
@@ -107,5 +110,9 @@ def choose_stamp(context: MdsContext, newest_stamp: int) -> int:
 
 
 def serial_in_stamp(stamp: int) -> int:
-    """Return the serial number at which the previous restore continued, or a negligible one if there was none."""
+    """Return the serial number at which the previous restore continued, or a negligible one if there was none.
+
+    Without a restore, the stamp is below the wall time multiplied by _STAMPS_PER_SECOND. The result is then below the
+    minimum that `advance_past` gives the serial numbers anyway.
+    """
     return stamp // _STAMPS_PER_SERIAL

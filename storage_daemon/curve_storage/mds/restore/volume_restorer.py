@@ -144,8 +144,9 @@ class VolumeRestorer:
 
     async def _lay_out_segments(self, facts: VolumeFacts, traces: VolumeTraces) -> SegmentLayout:
         """Return which segment records to store (`puts`) and delete (`deletes`) so that they match the copysets."""
-        # Segments are numbered in the order of their allocation. Those below this *serial number* predate the previous
-        # restore, which has encoded it in the version of the metadata (the *stamp*) that the disks report.
+        # An earlier restore may have given up a segment and allocated it again, so the layout must know which segments
+        # predate that restore. Each has a *serial number*, in the order of allocation. The restore has encoded the next
+        # one in the version of the metadata (the *stamp*) that the disks report.
         restored_serial = counters.serial_in_stamp(self._version_guard.latest)
         layout = SegmentLayout(
             self._context.tables,

@@ -59,7 +59,7 @@ def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: Me
         terms: The (ID, first version number) of at most `KEPT_TERMS` leadership terms, oldest first.
         newest: The current version number in etcd.
         mark: The metadata version that the chunkserver reported.
-        settled: Version numbers up to this one are always accepted; see `ClusterRecord.settled`.
+        settled: The loss of versions up to this one has been accepted, for example by a restore.
     """
     if mark.stamp <= settled:
         return False
@@ -77,7 +77,7 @@ class NewestMarks:
     """Keeps the reported marks with the highest stamp.
 
     From them a restore learns of the chunkservers and pools that were added after the backup, even if all their disks
-    are down.
+    are down. Marks of different terms can have the same stamp if etcd has lost changes, so there may be several.
     """
 
     def __init__(self) -> None:

@@ -81,7 +81,8 @@ class StampIssuer:
         """Return whether to abandon all other histories now. This happens at most once in each term.
 
         The MDS cannot know whether such a history exists, because only chunkservers that are down may have seen it. It
-        therefore waits until those count as offline, and requires a majority to have accepted this one.
+        therefore waits until those count as offline, and requires a majority to have accepted this one. There is no
+        wait with `serve_older_metadata`, by which the administrator has accepted the loss of any newer history.
         """
         config = self._context.config
         if not self._confirmation.is_confirmed:

@@ -10,6 +10,7 @@ heartbeat. This module judges those marks:
     The disk is...             Its mark...                          Result
     in the metadata            fits the history in etcd             It is a *witness* that the metadata is up to date.
     in the metadata            is from a history that etcd lacks    The MDS refuses to serve.
+    unknown, of this cluster   predates a restore                   It is tolerated, and may register again.
     unknown, of this cluster   is from an abandoned history         It is tolerated.
     unknown, of this cluster   is any other                         The MDS refuses to serve.
     of another cluster                                              That cluster is noted.
@@ -145,9 +146,12 @@ class MetadataVersionGuard:
             self._foreign_clusters[mark.cluster] = self._context.clock.monotonic()
             return
         if self.predates_restore(mark):
+            # The backup can lack a disk that was added later. Its stamp counts, because a restore must end with a
+            # higher one than any disk has.
             self._saw_unknown_disks = True
             self.latest = max(self.latest, mark.stamp)
             return
+        # The cluster has already chosen to continue without what this disk has seen, so the disk is no reason to stop.
         # A disk without any stamp cannot be dated, and so is not excused.
         is_from_abandoned_history = 0 < mark.stamp <= mine.settled
         if is_from_abandoned_history:

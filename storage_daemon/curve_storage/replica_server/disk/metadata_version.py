@@ -50,14 +50,15 @@ class MetadataVersionFile:
         self.kept_ms = 0
         """A counter in milliseconds that dates this disk's content, so that the MDS notices a restored copy of it.
 
-        It starts as `now_ms` and advances with it, but never goes back. The MDS remembers the value from heartbeats,
-        and rejects a registration that has a much lower one. See `mds.topology.disk_rollback`.
+        It adds up the forward steps of `now_ms`: if that is 100, 40 and then 50, this is 100, 100 and 110. The MDS
+        remembers the value from heartbeats, and rejects a registration that has a much lower one, which only an old
+        copy of the disk can have. See `mds.topology.disk_rollback`.
         """
         self.pending_registrations = 0
-        """The number of registrations that the MDS has not answered yet. Until it has, `kept_ms` must not change.
+        """The number of registrations that the MDS has not accepted. While there are any, `kept_ms` stands still.
 
-        Each of them carries that timestamp. A newer value in heartbeats would hide a rollback of this disk, or would
-        make a healthy disk look rolled back if its registration arrived late.
+        Heartbeats run at the same time, and their replies would advance `kept_ms` to the present. A rolled-back disk
+        would then pass its next registration. A healthy disk could fail a delayed one, which still has the old value.
         """
         self.election_timeout_ms = 0
         """The election timeout to store. Initially it is that of the previous process, or 0 if that is unknown."""

@@ -35,6 +35,7 @@ from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
 
 def make_receiving(offer: str, offset: int) -> Receiving:
     """Return a unique marker which says that a standby volume has received the changes of `offer` up to `offset`."""
+    # The random part changes the holder even if an attempt starts at the same offset, which fences the previous one.
     return Receiving(offer, offset, secrets.token_hex(4))
 
 

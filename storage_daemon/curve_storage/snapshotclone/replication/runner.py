@@ -312,6 +312,8 @@ class Runner:
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
                 self.transfer = sender = Sender(local, self.bucket, self._transfer_state, self._note_progress)
+                # `repaired` is set if the last upload answered a report of damage. After a second report, the sender
+                # distrusts the volume's remaining objects too.
                 was_repaired = bool(self.exchange.uploaded and self.exchange.uploaded.repaired)
                 self.exchange.uploaded = await sender.send(action, was_repaired=was_repaired)
             case actions.Publish(state):

@@ -337,10 +337,13 @@ class Attachment(SupervisedProcess):
             "the volume's FUSE connection is lost because its data process and the keeper exited at the same time; "
             "unmount and detach the volume"
         )
-        # No process can serve the connection again, so fail its pending I/O instead of letting it hang. `kept` says
-        # whether the keeper still has the descriptor.
+        # No process can serve the connection again, so fail its pending I/O instead of letting it hang.
+        self._abort_unless_successor_follows(keeper_has_descriptor=False)
+
+    def _abort_unless_successor_follows(self, *, keeper_has_descriptor: bool) -> None:
+        """Abort the FUSE connection, unless the phase is ATTACHED and the keeper has the descriptor for a successor."""
         fuse_abort.abort_if_abandoned(
-            self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=False
+            self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=keeper_has_descriptor
         )
 
     def _observe(self, report: Report) -> None:
@@ -425,11 +428,19 @@ class Attachment(SupervisedProcess):
             InUse: The device is mounted or open, and `force` is not set.
             CurveError: A step failed or timed out. The attachment is intact unless `is_removing` is set.
         """
-        if not self.is_removing and await self._detach_loop_device(force=force):
-            if not force:
-                await self._check_no_nbd_clients()
-            await self._unmount_file(force=force)
+        # A removal that has already begun only needs to be finished.
+        if not self.is_removing:
+            await self._release_gracefully(force=force)
         await self._tear_down()
+
+    async def _release_gracefully(self, *, force: bool) -> None:
+        """Take the steps that can refuse a detach while the volume is in use. `_tear_down` removes what they leave."""
+        if not await self._detach_loop_device(force=force):
+            # The loop device still has the file open, so the mount is busy too.
+            return
+        if not force:
+            await self._check_no_nbd_clients()
+        await self._unmount_file(force=force)
 
     async def _detach_loop_device(self, *, force: bool) -> bool:
         """Detach the loop device, while the data process can still write back its cache.
@@ -490,11 +501,8 @@ class Attachment(SupervisedProcess):
         for process in processes:
             await process.request_stop(timeout=STOP_TIMEOUT)
         # Aborting the FUSE connection fails all pending requests, which also releases a process that is deadlocked on
-        # its own device. The keeper still has the descriptor (`kept`), but the connection counts as abandoned anyway,
-        # because no successor is started outside the phase ATTACHED.
-        fuse_abort.abort_if_abandoned(
-            self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=True
-        )
+        # its own device. No successor follows, because the phase is not ATTACHED.
+        self._abort_unless_successor_follows(keeper_has_descriptor=True)
         for process in processes:
             await process.wait_or_kill(CLOSE_TIMEOUT)
         device = await self.loop_device()

@@ -302,6 +302,8 @@ class LayerTable:
         stack = self.stacks.get(move.chunk)
         if stack is None:
             return
+        # `source` is the file ID of the layer to merge, or 0 if the blocks come from the origin. The move is skipped if
+        # that layer or origin has gone since the leader planned it.
         if move.source:
             file_ids = [layer.file for layer in stack.layers]
             if move.source in file_ids:
@@ -395,7 +397,7 @@ class LayerTable:
             stack.layers.clear()
 
     def _update(self, files: ChunkFiles, layer: Layer, owned: int, data: int) -> None:
-        """Set the masks of a layer file, and delete the file if no data is left in it."""
+        """Set the masks of a layer file, and delete the file if no data is left in it. This does nothing to a base."""
         if is_layer(layer.file):
             before = layer.size
             # A block keeps its space until the whole file is deleted, so `stored` only grows until then.

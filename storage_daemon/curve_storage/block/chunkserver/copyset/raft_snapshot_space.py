@@ -66,6 +66,7 @@ class ReceiverSpace:
         """
         chunk_id = chunk_id_of(path.name)
         chunks = self._copyset.chunks
+        # A freed file must be cleaned before the pool has it again. This stays 0 unless this call frees a file.
         cleaning_seconds_left = 0.0
         while True:
             self._incoming.check_not_aborted()
@@ -77,10 +78,10 @@ class ReceiverSpace:
                     cleaning_seconds_left = _CLEANING_TIMEOUT
                 may_wait = cleaning_seconds_left > 0
                 expects_freed_file = may_wait and self._pool.is_recycling
-                has_old_file = not chunks.lacks_file(chunk_id)
-                if has_old_file and not expects_freed_file and self._try_allocate(path):
+                if not expects_freed_file and self._try_allocate(chunk_id, path):
                     return True
                 if not may_wait:
+                    # No file will come. Only a chunk that is missing already can do without one.
                     if chunk_id not in chunks.missing_chunks:
                         raise
                     self.skipped.add(chunk_id)
@@ -88,8 +89,10 @@ class ReceiverSpace:
             cleaning_seconds_left -= _POLL_INTERVAL
             await asyncio.sleep(_POLL_INTERVAL)
 
-    def _try_allocate(self, path: Path) -> bool:
-        """Allocate a file beyond the pool's size, for a chunk that will free its old one. Return whether it worked."""
+    def _try_allocate(self, chunk_id: int, path: Path) -> bool:
+        """Allocate a file beyond the pool's size, if the chunk has an old one to free. Return whether it worked."""
+        if self._copyset.chunks.lacks_file(chunk_id):
+            return False
         try:
             self._pool.take_or_allocate(path, is_replacement=True)
         except NoSpace:

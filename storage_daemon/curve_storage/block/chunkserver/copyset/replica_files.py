@@ -140,7 +140,8 @@ class ReplicaFiles:
         for chunk_id in files:
             if not is_layer(chunk_id) and (self.chunks.exists(chunk_id) or chunk_id in self.deferred):
                 self.payloads.on_discard(chunk_id, self.applied + 1)
-        # A write can empty a layer that an earlier write of the same batch has yet to create.
+        # The queue is not always flushed here: a write that leaves a layer without data deletes that layer. An earlier,
+        # queued write to the layer would create its file again.
         self._unwritten[:] = [write for write in self._unwritten if write.file not in files]
         if self.has_deferred_writes:
             for chunk_id in files:

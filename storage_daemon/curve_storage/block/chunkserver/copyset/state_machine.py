@@ -140,7 +140,10 @@ class Copyset(ReplicaFiles):
         self.confirmed_fetches = 0
         """The value of `fetches` when this replica last confirmed that it had applied every committed entry."""
         self.stamp = 0
-        """The stamp of `wire.replica_reads`, or 0 until a read needs a new one."""
+        """A random number that is replaced whenever the files may get ahead of the log, or 0 until a read needs one.
+
+        A client that reads from a follower compares it, to notice that its read index may be too old for the data.
+        """
         self.checkpoint_lock = asyncio.Lock()
         """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         self.load()
@@ -156,6 +159,7 @@ class Copyset(ReplicaFiles):
             )
         self._load_files(meta)
         self.state.restore(meta)
+        # When each chunk last changed, so that a Raft snapshot can omit the chunks that its receiver has.
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
         self.applied = self._durable = meta.index
         self.applied_term = meta.term

@@ -233,10 +233,12 @@ class ChunkFile:
 
         The comparison is done in bulk, because random reads open many chunks in quick succession.
         """
-        # Four zero bytes in a row are rare in a table that has a checksum for every block.
+        # A shortcut for a fully written chunk: without four zero bytes in a row, no entry of the table can be 0.
         if self._bitmap == _FULL_BITMAP and bytes(4) not in self._raw_table:
             return []
-        differing = self.written_mask ^ int(self._checksum_flags().translate(_DIGITS)[::-1], 2)
+        # Read the flags as a binary number. They are reversed so that block 0 becomes the lowest bit.
+        checksum_mask = int(self._checksum_flags().translate(_DIGITS)[::-1], 2)
+        differing = self.written_mask ^ checksum_mask
         return [block for block in range(differing.bit_length()) if differing >> block & 1]
 
     def _set_bad(self, block: int) -> None:
@@ -564,6 +566,7 @@ def decode_header(page: bytes) -> ChunkHeader:
 
 def _is_blank_head(raw: bytes) -> bool:
     """Return whether a head is that of a file without written blocks: zeros, except for at most one damaged byte."""
+    # A header that was ever written has at least the 8 bytes of MAGIC, so a single byte is damage to a blank one.
     nonzero_header_bytes = HEADER_SIZE - raw.count(0, 0, HEADER_SIZE)
     return nonzero_header_bytes <= 1 and raw[HEADER_SIZE:] == _BLANK_TABLE
 

@@ -5,9 +5,17 @@ current contents. A *mask* is a set of blocks as an integer, and the *places* of
 say which blocks come from which file. See `copyset.layer_stack`. Blocks move between files in the background, when the
 layers of a deleted snapshot are merged.
 
-A repair *fetches* blocks from a peer, which may have applied more of the Raft log than this replica, so that its file
-no longer matches the local places. A *read barrier* waits until this replica has applied everything that is committed,
-which ends that risk. `copyset.fetches` counts the fetches, and `confirmed_fetches` those that a barrier has followed.
+A read that waits therefore locates its blocks before and after reading, and starts again if the places differ.
+
+That alone misses one case. A repair *fetches* a bad block from a peer, which may have applied more of the Raft log:
+
+1. This replica locates the block in file A, and finds it bad.
+2. The peer has already moved the block to file B, so what it returns from A may be other data.
+3. This replica has not applied the move yet, so it would locate the block in A again and accept that data.
+
+So after a fetch, the read first waits for a *read barrier*, until this replica has applied all that is committed. It
+then finds the block in B, and starts again. A fetch also repairs the local file, so this applies to other reads too:
+`copyset.fetches` counts all fetches, and `confirmed_fetches` those that a barrier has followed.
 """
 
 from __future__ import annotations
@@ -114,7 +122,8 @@ async def _fill(copyset: Copyset, file: int, offset: int, target: memoryview, re
     try:
         target[:] = await read(copyset, file, offset, len(target), repairer)
     except ChunkNotExist:
-        # A chunk that was never written has no file, and reads as zeros.
+        # A chunk that was never written has no file, and reads as zeros. If the file is gone because its blocks have
+        # moved, `read_view` finds other places afterwards and discards these zeros.
         target[:] = bytes(len(target))
 
 

@@ -127,7 +127,7 @@ class Repairer:
 
         Raises:
             Corruption: No replica has a good copy.
-            Unavailable: A replica that may have one cannot be required_index.
+            Unavailable: A replica that may have one cannot be reached.
         """
         key = (copyset.group, chunk)
         lock = self._locks.setdefault(key, asyncio.Lock())
@@ -136,6 +136,8 @@ class Repairer:
                 for first, count in block_runs(blocks, MAX_FETCH_BLOCKS):
                     await self._repair_run(copyset, chunk, first, count, wait_for_peers)
         finally:
+            # This can drop a lock that still has waiters, so two repairs may overlap. That only repeats a fetch,
+            # because `install` replaces only blocks that are still bad.
             if not lock.locked():
                 self._locks.pop(key, None)
 

@@ -10,7 +10,8 @@ that is not enough, it purges trash early. Each *tenant*, usually a namespace, h
 A share never gives way to the reserve, because another tenant could then use up that space.
 
 This module answers two questions. A mount whose object was refused asks `request_space` whether to wait. If only its
-own tenant's share can help, that *exposes* the share for a few seconds. The worker then asks `trash_to_purge`.
+own tenant's share can help, that *exposes* the share for a few seconds, by listing the tenant in `refused_tenants`. The
+worker then asks `trash_to_purge`.
 
 The store's *room* is its free space plus the bytes by which it can still grow. The *reserve* is the room that the
 worker aims for: 15% of the store's maximum size, but at most 4 GiB. Times are milliseconds on the partition's clock.
@@ -83,28 +84,40 @@ def _tenant_of_file(partition: Partition, session: int, ino: int) -> str:
 
 def _can_free_space(partition: Partition, tenant: str) -> bool:
     """Return whether the worker can free space for a tenant's refused object, if necessary from the tenant's share."""
-    store = store_space.load(partition)
-    now = partition.state.clock
-    # Every refused upload asks, and adding up the trash reads every quota directory, so the last answer is reused. A
-    # "no" may have been given to another tenant, and holds for this one only if its share is exposed already.
-    is_recent = now < store.can_free_until
-    if is_recent and (store.can_free or tenant in refused_tenants(partition)):
-        return store.can_free
+    if (answer := _recent_answer(partition, tenant)) is not None:
+        return answer
     # *Recoverable* is all that can be freed without touching a share.
-    can_free = reclaimable.recoverable_bytes(partition) > 0 or _expose_share(partition, tenant)
-    store_space.update(partition, can_free=can_free, can_free_until=now + _REUSE_ANSWER_MS)
+    if reclaimable.recoverable_bytes(partition) > 0:
+        can_free = True
+    else:
+        can_free = bool(reclaimable.purgeable_trash(partition, unprotected=[tenant]))
+        # Even a tenant without trash is recorded, which lets `_recent_answer` repeat the "no" to it.
+        _expose_share_if_full(partition, tenant)
+    store_space.update(partition, can_free=can_free, can_free_until=partition.state.clock + _REUSE_ANSWER_MS)
     return can_free
 
 
-def _expose_share(partition: Partition, tenant: str) -> bool:
-    """Allow a tenant's protected share to be purged as the last resort, and return whether there is trash to purge."""
-    has_trash = bool(reclaimable.purgeable_trash(partition, unprotected=[tenant]))
+def _recent_answer(partition: Partition, tenant: str) -> bool | None:
+    """Return the last answer of `_can_free_space`, which all tenants share, or None if this one needs a new answer.
+
+    Every refused upload asks, and a new answer reads every quota directory.
+    """
+    store = store_space.load(partition)
+    if partition.state.clock >= store.can_free_until:
+        return None
+    if store.can_free:
+        return True
+    # The "no" may have been for another tenant. This one's share may still help, unless it is exposed already.
+    return False if tenant in refused_tenants(partition) else None
+
+
+def _expose_share_if_full(partition: Partition, tenant: str) -> None:
+    """Allow a tenant's protected share to be purged, as the last resort."""
     # The worker may have freed space since the refusal, so expose the share only if the store still seems full. If that
     # estimate is wrong, the store's next report corrects it.
     free = store_space.free_bytes(partition)
     if free is None or free < OBJECT_SIZE:
         _record_refused_tenant(partition, tenant)
-    return has_trash
 
 
 def _record_refused_tenant(partition: Partition, tenant: str) -> None:
