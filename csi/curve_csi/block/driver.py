@@ -46,9 +46,12 @@ def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tup
     service = NodeService(
         host, nodes, options.node, options.driver, max_volumes=max_volumes, local_volumes=options.local_volumes
     )
+    # After a restart of the driver, reopen the devices that are published to pods.
     tasks: list[BackgroundTask] = [partial(service.devices.resume, host)]
+    # Run fstrim periodically on the node's mounted volumes.
     if options.trim_interval:
         tasks.append(Trimmer(host, service.trim_gate, options.trim_interval, options.trim_state, SystemClock()).run)
+    # Serve the HTTP API through which a pod becomes the writer of a volume that several nodes have attached.
     if options.ownership_port:
         api = OwnershipApi(
             host, KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True)), options.driver

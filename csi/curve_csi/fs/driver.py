@@ -22,6 +22,7 @@ def _controller(
 ) -> tuple[ControllerService, list[BackgroundTask]]:
     backend = FilesystemBackend(cluster)
     background_tasks: list[BackgroundTask] = []
+    # With --publish-to-nodes, tell the MDS which nodes may mount each file system: those with a pod that uses it.
     if options.publish:
         kube = KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True))
         background_tasks.append(MountAccessPublisher(kube, cluster.mds, options.driver).run)
@@ -30,6 +31,7 @@ def _controller(
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:
     shared = NodeMounts(host, options.mounts)
+    # `sweep` periodically releases mounts that were left behind unused.
     return NodeService(shared, options.node), [shared.sweep]
 
 

@@ -35,6 +35,7 @@ class OrphanedAttachmentRecovery:
         objects = self._objects
         # With 0 seconds of required silence, the MDS lists all volumes of every node.
         inventory = await node_inventory.fetch_inventory(self._cluster, 0.0)
+        # `by` says who has attached the volume.
         ours = [(node, each) for node in inventory.nodes.values() for each in node.volumes if each.by == self._driver]
         names = await objects.attachment_names() if ours else set()
         before = self._missed

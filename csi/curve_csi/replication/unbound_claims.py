@@ -8,6 +8,10 @@ data is this site's *copy* of a block volume or, if `entry.shared` is set, a bac
     Releasing    It was deleted, but its PersistentVolume still exists.
     Missing      It waits, but there is no data.
     Conflict     It cannot use the data.
+
+`case.standing` is this site's role: STANDBY, JUST_PROMOTED (its first round as the primary), SERVING (an established
+primary), NEW_PRIMARY (a primary whose resource is new, so earlier rounds are unknown) or STEPPING_DOWN (still the
+primary, but it is being demoted, or the other site has been promoted since).
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ def assess_unbound(case: ClaimCase) -> ClaimStatus | None:
     if copy is None and case.entry.shared is None:
         return _assess_without_data(case, claim)
     # Only a PVC that is deleted while this site serves it takes its data out of the replication. A new PVC of that name
-    # must not get the old data.
+    # must not get the old data. This first test for a deletion needs no PersistentVolume, which may be gone already.
     if _was_deleted_while_served(case, copy):
         return None
     may_be_serving = case.standing in (Standing.SERVING, Standing.NEW_PRIMARY)
@@ -40,7 +44,8 @@ def assess_unbound(case: ClaimCase) -> ClaimStatus | None:
         if not may_be_serving:
             # The PersistentVolume of the deleted PVC must go too before another PVC can get the copy.
             return case.with_state("Releasing", f"its PersistentVolume {volume.name} still exists")
-        # Either the PVC has been deleted, or the provisioner has just created the PersistentVolume for it.
+        # This second test covers what the first cannot tell: a NEW_PRIMARY, or a PVC that was not Bound in the last
+        # round. Either the PVC has been deleted, or the provisioner has just created the PersistentVolume for it.
         is_deleted = volume.status.phase in ("Released", "Failed") or (case.last and case.last.state == "Bound")
         if is_deleted:
             return None
@@ -59,6 +64,7 @@ def _was_deleted_while_served(case: ClaimCase, copy: VolumeCopy | None) -> bool:
     # A PVC that was Bound has just been deleted. One without an entry was deleted earlier. Any other is still waiting.
     if case.last is not None and case.last.state != "Bound":
         return False
+    # Data that this site has never served cannot have lost a PVC here, so it still waits for its first one.
     return copy.had_claim if copy else is_served_here(case.entry, case.observed.cluster)
 
 
@@ -72,6 +78,7 @@ def _assess_without_data(case: ClaimCase, claim: PersistentVolumeClaim | None) -
     if claim is None:
         return None
     # A new PVC at an established primary gets an ordinary volume.
+    # The exception is one that the driver has already marked as waiting for replicated data (`has_waited`).
     expects_data = case.standing in (Standing.STANDBY, Standing.JUST_PROMOTED) or has_waited(claim)
     if not expects_data:
         return None

@@ -1,4 +1,8 @@
-"""Ask pods which certificates and token keys they use."""
+"""Ask pods which certificates and token keys they use.
+
+The reconciler of a cluster learns from this which pods have loaded new credentials. Curve's daemons report theirs over
+HTTP. For etcd, the certificate is taken from a TLS handshake.
+"""
 
 from __future__ import annotations
 

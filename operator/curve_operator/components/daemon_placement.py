@@ -1,4 +1,8 @@
-"""Combine the placement of all components into one layout. Both observation and planning use it."""
+"""Combine the placement of all components into one layout. Both observation and planning use it.
+
+A *slot* is one disk with its daemon. If a pool has fewer nodes than it needs zones, the disks of one node get
+*simulated* zones. Once there are enough nodes, `own_zones` and `meta_zones` give the real zone of each node.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,10 @@ from curve_operator.planning.metaserver_placement import with_metaservers
 def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> ClusterLayout:
     """Return the desired placement of all daemons, taking the existing ones into account."""
     nodes = observed.nodes
+    # These (node, path) pairs belong to another cluster.
     taken = observed.path_conflicts
     etcd = _initial_etcd_nodes(settings, observed.etcd_nodes())
+    # The status remembers the chunkservers whose StatefulSets were deleted.
     layout = compute_layout(
         settings, nodes, observed.existing("chunkserver"), etcd, observed.recorded_in_status("chunkserver"), taken
     )

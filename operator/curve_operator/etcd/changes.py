@@ -1,4 +1,7 @@
-"""Build the requests that change etcd. A member *responds* if it is in `observed.etcd.statuses`."""
+"""Build the requests that change etcd. A member *responds* if it is in `observed.etcd.statuses`.
+
+A `ChangeEtcd` has the step, the address that receives it, the name and ID of the member that it affects, and a reason.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,7 @@ def transfer_leadership(context: EtcdContext, membership: MemberList, leader: Me
 
 
 def disarm(context: EtcdContext, membership: MemberList, member_id: int, kind: int, reason: str) -> NextChange:
+    """Return the request that clears a member's alarm. `kind` is etcd's alarm type, such as NOSPACE."""
     return NextChange(
         ChangeEtcd("disarm", request_address(context, membership), f"{member_id:x}", member_id, reason, kind)
     )

@@ -20,7 +20,9 @@ ETCD_TLS = {
     "cert": "/etc/curve-etcd-tls/tls.crt",
     "key": "/etc/curve-etcd-tls/tls.key",
 }
+# The user's master keys, which encrypt data.
 ENCRYPTION_KEYS = f"/etc/curve-keys/{keyring.SECRET_KEY}"
+# The keys that sign tokens, which the operator manages.
 KEYRING = "/etc/curve/keyring/keyring.json"
 
 
@@ -42,6 +44,7 @@ def client_yaml(settings: ClusterSettings) -> str:
     return dump({"mds": settings.mds_addresses, "tls": TLS})
 
 
+# The operator sets this flag of etcd, and reads it back from the command lines of the members.
 ETCD_TOKEN_FLAG = "initial-cluster-token"
 
 

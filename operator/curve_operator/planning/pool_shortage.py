@@ -83,6 +83,7 @@ def space_shortage(capacities: Mapping[str, int], pool: PoolView, zones: int) ->
     100 + 100 + 45 of the 300 GiB, so they do not suffice.
     """
     # Every other zone holds at least one replica, which limits how much of one zone's capacity can be used.
+    # `pool.used` is the size of one replica of the data.
     zone_limit = (pool.replicas - zones + 1) * pool.used
     if sum(min(int(size * MAX_UTILIZATION), zone_limit) for size in capacities.values()) >= pool.replicas * pool.used:
         return ""

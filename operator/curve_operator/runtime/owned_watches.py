@@ -47,6 +47,7 @@ def _summarize(item: KubeObject) -> _Owned | None:
     if instance and application == names.APPLICATION:
         return _Owned(names.KIND, item.namespace, instance, version)
     if instance and application == names.STORE_APPLICATION:
+        # The instance of an object store is FILESYSTEM, or FILESYSTEM.NUMBER for one that was added later.
         return _Owned(names.FILESYSTEM_KIND, item.namespace, names.parse_added_store(instance)[0], version)
     return None
 

@@ -18,6 +18,7 @@ def kstatus_conditions(
     through `Ready` and `health` instead.
     """
     conditions = {item.type: item for item in after.conditions}
+    # `Accepted` is False if the spec is rejected, and `Reconciled` if the last reconcile has failed.
     failed = [
         conditions[name]
         for name in ("Accepted", "Reconciled")

@@ -35,6 +35,7 @@ def classify_error(error: CurveError) -> RetryDecision:
     match error:
         case errors.NotLeader():
             return RetryDecision.REDIRECT
+        # The order matters, because some errors are special cases of later ones: this is an Unavailable.
         case errors.StoreReadOnly():
             return RetryDecision.WAIT
         case errors.OldSequence():
@@ -43,6 +44,8 @@ def classify_error(error: CurveError) -> RetryDecision:
             return RetryDecision.FENCED
         case errors.Unauthenticated():
             return RetryDecision.AUTHENTICATE
+        # The caller handles two of these: it returns zeros for ChunkNotExist, and asks for blocks that an instant
+        # restore has not copied yet (NotRestored).
         case errors.ChunkNotExist() | errors.InvalidArgument() | errors.PermissionDenied() | errors.NotRestored():
             return RetryDecision.FAIL
         case errors.Corruption() | errors.Unimplemented() | errors.Cancelled() | errors.SnapshotGone():

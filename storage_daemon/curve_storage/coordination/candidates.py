@@ -67,6 +67,7 @@ class CandidateReader:
         # `next` falls back to polling, and its callers report an outage of etcd.
         with suppress(CurveError):
             start = (await self.read()).revision + 1
+            # The watch may rightly wait for ever, so `repeat` must not report this round as hung.
             with idle():
                 async with aclosing(replay(self._client, self._prefix, start, timeout=None)) as changes:
                     async for change in changes:

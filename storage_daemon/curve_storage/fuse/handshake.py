@@ -66,6 +66,8 @@ def negotiate(
         flags |= abi.INIT_IN_FLAGS2.unpack_from(request, abi.INIT_IN.size)[0] << 32
     granted = int(flags & requested_flags)
     parameters = SessionParameters(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
+    # The fields are major, minor, max_readahead, flags, max_background, congestion_threshold, max_write, time_gran,
+    # max_pages, map_alignment, flags2 and max_stack_depth.
     # The kernel reads ahead by the smaller of MAX_WRITE and the mount's own setting.
     body = abi.INIT_OUT.pack(
         abi.MAJOR, parameters.minor, MAX_WRITE, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,

@@ -1,4 +1,8 @@
-"""Read the scheduling state of the threads that send FUSE requests. See proc_pid_stat(5) and sched-stats.rst."""
+"""Read the scheduling state of the threads that send FUSE requests. See proc_pid_stat(5) and sched-stats.rst.
+
+FUSE does not report when a thread has processed a reply, so `fs.mount.pending_replies` infers it: the thread has gone
+to sleep, has exited, or has used enough CPU time.
+"""
 
 from __future__ import annotations
 

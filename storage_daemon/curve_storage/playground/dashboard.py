@@ -23,6 +23,7 @@ class BackgroundDashboard:
     def __init__(self, layout: PlaygroundLayout) -> None:
         # The output contains the token, so it is private and is not kept with the logs.
         self._output = layout.directory / "config" / "dashboard.out"
+        # All processes of a playground have its ID, the *mark*, in the environment variable MARK.
         running = [each for each in find_marked(layout.state.mark) if command_line(each.pid)[1:] == _ARGUMENTS]
         if running:
             self._process = running[0]

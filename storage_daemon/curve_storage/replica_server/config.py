@@ -46,6 +46,7 @@ class DaemonConfig(ConfigModel):
     advertise: Address = ""
     http: str = "0.0.0.0:8201"
     mds: list[str] = Field(min_length=1)
+    # The machine that has this disk. If it is empty, `name` is used.
     server: str = ""
     zone: str = "default"
     pool: str = Field(default=DEFAULT_POOL, pattern=POOL_NAME_PATTERN)
@@ -63,6 +64,7 @@ class DaemonConfig(ConfigModel):
         ge=MiB,
         description="limit on the data that this server sends to rebuild or move replicas, for all copysets together",
     )
+    # The limit on unanswered requests, for all connections together.
     max_inflight: int = Field(default=4096, ge=1)
     max_connections: int = Field(
         default=16384,

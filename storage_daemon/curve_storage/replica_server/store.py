@@ -26,6 +26,7 @@ class DiskUsage:
     write_iops: int = 0
     read_bps: int = 0
     write_bps: int = 0
+    # The volumes with bad blocks of which this disk has the only replica.
     damaged_volumes: tuple[int, ...] = ()
 
 

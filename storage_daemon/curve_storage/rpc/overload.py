@@ -17,7 +17,10 @@ LATE_SECONDS = 0.5
 MIN_LATE_CALLS = 100
 """How many consecutive calls of one method must be late. Single ones may come from a client that is slow itself."""
 MAX_STRETCH = 10
-"""The factor by which an overload can at most prolong a timeout. An overload may last, or be forged by a client."""
+"""The factor by which an overload can at most prolong a timeout. An overload may last, or be forged by a client.
+
+The MDS applies it: of each reported second, 1 / MAX_STRETCH still counts towards its timeouts.
+"""
 _SIGNS_OF_LIFE = frozenset({"RefreshSession", "OpenMount", "Report"})
 """The methods whose absence makes the MDS give up on a caller.
 

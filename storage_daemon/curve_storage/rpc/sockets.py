@@ -2,6 +2,8 @@
 
 gRPC does not expose its sockets, so they are looked up among the descriptors of the process. A proxy in front of gRPC
 could avoid that, but all traffic, including the keepalive pings, would then depend on the event loop.
+
+`anonymous` uses this to limit unauthenticated connections, and `server_tls` to drop clients when a CA loses trust.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ class LoopCollector(scraped.ScrapeCollector):
     def samples(self) -> Iterable[scraped.Sample]:
         hung = Counter(report.name for report in loop_reports() if report.is_hung)
         failures = failure_counts()
-        # A hung loop of a data process has no failure counts in the volume host.
+        # The volume host also reports the hung loops of its data processes, for which it has no failure counts.
         for name in sorted(failures.keys() | hung.keys()):
             yield _HUNG.sample(hung[name], name)
         for name, counts in failures.items():

@@ -36,6 +36,7 @@ class ReadIndexRequest(msgspec.Struct):
     """The parameters of READ_INDEX.
 
     Attributes:
+        epoch: With `generation`, identifies the client, so that one that was fenced can be recognized.
         replica: The member that the client will read from.
         wants_lease: Whether the client is the only writer of the volume, and asks for a read lease.
     """

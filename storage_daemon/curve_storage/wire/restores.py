@@ -33,7 +33,8 @@ class FillRequest(msgspec.Struct):
 class UnrestoredRequest(msgspec.Struct):
     """A request for the blocks of some chunks that have not been copied from the backup yet.
 
-    The reply's payload lists one bitmap for each chunk, as in `ChunkChanges`.
+    The reply's payload lists one bitmap for each chunk, in which block `b` is bit `b & 7` of byte `b >> 3`, as in
+    `ChunkChanges`.
     """
 
     group: int

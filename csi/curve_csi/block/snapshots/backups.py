@@ -28,4 +28,9 @@ class BlockBackups(Backups):
         return pb.CreateBackupRequest(volume=mds.VolumeRef(id=(await self._backend.get(source)).id))
 
     async def reserve_snapshot(self, name: str, source: str, parameters: Mapping[str, str]) -> bool:
+        """Take a backup's snapshot in advance if a schedule wants it at the same instant as those of other PVCs.
+
+        Returns whether the PVC is in such a *set*. The service then looks for the snapshot under its reserved name.
+        That name is derived from the backup's. With False, the snapshotclone service takes a snapshot of its own.
+        """
         return await sets.take_with_set(self._backend, reserved_name(name), source, parameters, for_backup=True)

@@ -37,6 +37,7 @@ class GroupControllerService(csi_pb2_grpc.GroupControllerServicer):
         name = handles.stored_name(request.name)
         if not request.source_volume_ids:
             raise InvalidArgument("the group has no volumes", where="source_volume_ids", todo="Select at least one PVC")
+        # This only validates the class's parameters.
         parameters.snapshot_type(request.parameters, "VolumeGroupSnapshotClass")
         for source in request.source_volume_ids:
             other_driver.refuse_snapshot_source(source, "local", shared=False)
@@ -54,6 +55,7 @@ class GroupControllerService(csi_pb2_grpc.GroupControllerServicer):
     ) -> csi.DeleteVolumeGroupSnapshotResponse:
         with suppress(NotFound):
             members = await self._members(request.group_snapshot_id, request.snapshot_ids)
+            # Deleting one member deletes the whole group.
             await self._local.delete(members[0])
         return csi.DeleteVolumeGroupSnapshotResponse()
 

@@ -19,7 +19,7 @@ _MAX_NAME_LENGTH = 45
 
 
 class SnapshotId(NamedTuple):
-    """The parsed ID of a local snapshot."""
+    """The parsed ID of a local snapshot, which is one that is no backup. `cluster` is empty in the manual form."""
 
     cluster: str
     filesystem: str

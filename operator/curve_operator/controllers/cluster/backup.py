@@ -28,6 +28,7 @@ def condition(settings: ClusterSettings, observed: ObservedCluster, *, is_outdat
     view = observed.backups
     last = last_success(settings, observed)
     since = f"the last successful backup was at {last}" if last else "there is no backup yet"
+    # `unknown` says why the snapshotclone service could not be asked, and `error` why its latest attempts failed.
     if view.unknown:
         return ConditionUpdate(CONDITION, None, "ServiceUnavailable", f"{view.unknown}; {since}")
     if view.error:

@@ -22,6 +22,7 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
     """Describe everything that uses the file system or would be lost with it, such as mounts, files and snapshots."""
     found = []
     reported = observed.reported
+    # This is None if the MDS has no file system of this name, or one with another store or in another cluster.
     record = observed.own_record(desired.store)
     if volumes := observed.persistent_volumes:
         found.append(f"{len(volumes)} PersistentVolume(s) use the file system: {names.abbreviate(volumes)}")

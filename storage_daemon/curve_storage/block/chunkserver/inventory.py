@@ -1,7 +1,9 @@
 """Report a copyset's facts, keys, segments, fences and cuts to an MDS that has been restored from a backup.
 
 The restored MDS does not know what happened after its backup, and reconstructs that from these reports.
-`wire.inventory` describes their fields.
+`wire.inventory` describes their fields. *Facts* are the copy of a volume's description that the MDS keeps in copysets,
+*fences* reject its former writers, and *cuts* are the commands that take or delete its snapshots. A chunk's
+*generation* rises when a restore allocates it again, so that the older allocation can be recognized.
 """
 
 from __future__ import annotations
@@ -23,6 +25,8 @@ async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Invent
         fences=copyset.writers.dump()["fences"],
         cuts={volume: (cuts.version, cuts.confirmed_sn) for volume, cuts in layers.volumes.items()},
     )
+    # A chunk has data if it has a file, writes that wait in memory for disk space (`deferred`), files written after a
+    # snapshot (`layers`), or a source from which it was cloned (`origin`).
     written = {*copyset.chunks.ids(), *copyset.deferred.chunks()}
     written.update(chunk for chunk, stack in layers.stacks.items() if stack.layers or stack.origin)
     # The chunks of a segment have consecutive, aligned IDs. Group them by (volume, first chunk of the segment).

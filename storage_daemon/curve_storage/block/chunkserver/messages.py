@@ -44,7 +44,7 @@ class AllocateMeta(msgspec.Struct):
     """The header of the MDS's request that tells a copyset which chunks it has allocated to which volumes.
 
     `chunks` holds (chunk, volume) pairs. With `unrestored`, their contents are in a backup (see `wire.restores`).
-    For `generation`, see `wire.inventory.SegmentPart`.
+    A higher `generation` supersedes earlier allocations of the same chunks (see `wire.inventory.SegmentPart`).
     """
 
     group: int

@@ -55,6 +55,7 @@ class ChunkServerGauges(ScrapeCollector):
         statuses = self._host.statuses()
         missing_chunks = sum(len(one.chunks.missing_chunks) for one in self._copysets.by_group.values())
         tables = [one.layers for one in self._copysets.by_group.values()]
+        # `chunks` also holds the layer files, so they are subtracted below.
         files = sum(len(one.chunks) for one in self._copysets.by_group.values())
         layers = sum(table.file_count for table in tables)
         yield _POOL_FREE.sample(pool.free * CHUNK_SIZE)

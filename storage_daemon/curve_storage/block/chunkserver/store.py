@@ -1,4 +1,9 @@
-"""Report a chunkserver's capacity and load in heartbeats, and run its periodic housekeeping."""
+"""Report a chunkserver's capacity and load in heartbeats, and run its periodic housekeeping.
+
+The *pool* is the disk's stock of preallocated chunk files, and preallocating them is called *formatting*. *Layers* are
+sparse files with the writes after a snapshot. The pool gives up `layer_share` files to make room for them. The *trash*
+here holds the files of removed replicas.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +48,8 @@ class ChunkStore:
         return DiskUsage(
             state=state,
             message=message,
+            # `usable` excludes the layers' share, which counts as both capacity and use. It also excludes a reserve
+            # for committed writes. Those can take `used` above `usable`, hence the `min`.
             capacity=(pool.usable + self._pool.layer_share) * CHUNK_SIZE,
             used=(min(self._pool.used, pool.usable) + self._pool.layer_share) * CHUNK_SIZE,
             format_percent=pool.format_percent,

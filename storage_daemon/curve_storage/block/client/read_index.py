@@ -1,5 +1,9 @@
 """Decide which reads a copyset's read index is good for (see `wire.replica_reads`). This module performs no I/O.
 
+A *read index* is a position in the Raft log, from the leader. Any replica that has applied it can answer a read. A
+volume's only writer also gets a *read lease*, during which no other node writes. A replica's *stamp* is a random number
+that changes whenever its files may be ahead of its applied entries, as after a restart or a repair.
+
 A read must return data that is at least as new as that of every request to its blocks which ended before it began:
 
 - Requests that ended before the index was requested are included in the index.

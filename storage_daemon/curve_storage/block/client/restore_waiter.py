@@ -47,6 +47,7 @@ class RestoreWaiter:
         """
         calls = self._calls
         backoff = Backoff(0.05, 1.0)
+        # `pause` reports this wait to the stall monitor under `key`, until `done` withdraws it.
         key = calls.next_key()
         deadline = calls.deadline()
         request = backups_pb2.FetchRequest(volume_id=self._session.volume_id, chunk=chunk, offset=offset, length=length)

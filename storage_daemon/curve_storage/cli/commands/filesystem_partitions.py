@@ -65,6 +65,7 @@ async def _describe(cluster: Cluster, name: str) -> list[dict[str, Any]]:
                 "available": number in totals,
             }
             if number in totals:
+                # A query is routed by an inode number, whose high bits are the number of its partition.
                 found = await quotas.list_partition(metadata, number << INO_BITS)
                 trees = sorted(printable(os.fsdecode(each.name)) for each in found)
                 row |= {"files": totals[number].files, "bytes": totals[number].bytes, "directories": trees}

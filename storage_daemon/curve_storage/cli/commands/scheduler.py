@@ -38,6 +38,7 @@ def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.
     def render(out: Console) -> None:
         out.print(table(data["schedulers"], SCHEDULER_COLUMNS))
         out.print()
+        # The MDS's API calls the replica moves and leader transfers in progress `operators`.
         if data["operators"]:
             out.print(table(data["operators"], OPERATION_COLUMNS))
         else:

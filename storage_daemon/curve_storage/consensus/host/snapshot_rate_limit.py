@@ -25,6 +25,7 @@ class SnapshotRateLimit:
         """The monotonic time from which the next piece of any transfer may be sent."""
 
     def count_snapshot(self, group: int, member_id: int) -> None:
+        """Count a snapshot after it has been sent, or has failed because it could not keep up with the writes."""
         self._consecutive_snapshots[group, member_id] = self._consecutive_snapshots.get((group, member_id), 0) + 1
 
     def reset(self, group: int, member_id: int) -> None:

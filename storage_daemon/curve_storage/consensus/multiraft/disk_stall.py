@@ -54,7 +54,10 @@ class DiskStall:
         return now
 
     def watch(self, groups: Collection[Group], now: float) -> None:
-        """Declare a stalled disk healthy again once no WAL write has been slow for five election timeouts."""
+        """Declare a stalled disk healthy again once no WAL write has been slow for five election timeouts.
+
+        The engine calls this at each tick while `hangs` is set.
+        """
         if self.writing is not self._seen:
             self._seen = self.writing
             self._since = now

@@ -27,6 +27,7 @@ def propose_queued(group: Group, raft: Raft, listener: EngineListener, now: floa
     try:
         index = raft.propose([(proposal.header, proposal.payload) for proposal in queue], now)
     except NotLeader as error:
+        # `take_proposals` has noted these commands in the gate under their future log indexes, which they did not get.
         if group.overwrite_gate is not None:
             group.overwrite_gate.withdraw(raft.log.last + 1)
         for proposal in queue:

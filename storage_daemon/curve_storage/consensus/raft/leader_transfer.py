@@ -61,6 +61,7 @@ class LeaderTransfer:
         """Tell the target of a leadership transfer to campaign, once proposals have stopped and it has caught up."""
         progress = self.replication.progress.get(self.to)
         if self.closed and progress is not None and progress.match == self.log.last:
+            # The deadline is in nanoseconds. Voters take any later message of this leader as a sign of an abort.
             self.out.send_timeout_now(
                 self.to, last=self.log.last, last_term=self.log.last_term, transfer_deadline=int(self.deadline * 1e9)
             )

@@ -1,4 +1,8 @@
-"""Find the nodes on which nothing responds."""
+"""Find the nodes on which nothing responds.
+
+A *scrape* is an attempt to read a daemon's metrics. `state.replica_doubt` is set while the MDS cannot judge the health
+of replicas yet.
+"""
 
 from __future__ import annotations
 

@@ -8,9 +8,17 @@ object store has a *marker* object that names the file system, which is how a wr
 *key record* of an encrypted file system is its data key, wrapped with a master key. The MDS has it, and partition 0
 keeps a copy for dumps and for a restore of etcd.
 
-A *dump* is a file with all metadata of a file system, and an *import* creates a new file system from one. The *store
-table* lists the object stores by ID, beginning with store 0, which was given at the creation. Its `active` stores
-are those from which objects are read.
+A *dump* is a file with all metadata of a file system, and an *import* creates a new file system from one.
+
+The *store table* lists a file system's object stores by ID. *Store 0* was given at the creation, and the others were
+added later. A store can be *drained*, which moves its objects to another one. Objects are read from the `active`
+stores. `in_use` also includes the drained ones whose original objects have not been deleted yet.
+
+A *location* is the address of a store. That of store 0 is in the MDS's record (`Filesystem.store`), not in the table:
+
+    Expression                     Store 0       Added store   Used for
+    `table.locations(...)[id]`     its address   its address   reaching the store
+    `table.entries[id].location`   ""            its address   the marker's content, and the key of the store's options
 """
 
 from __future__ import annotations
@@ -62,6 +70,7 @@ async def markers_on_object_servers(cluster: Cluster, location: str = "") -> dic
     for each in (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems:
         table = StoreTable.decode(each.store_table)
         locations = table.locations(each.store)
+        # The stores that may have objects, are on an object server, and are at the requested `location` if any.
         matching = [one for one in table.in_use if server_of(locations[one]) and location in ("", locations[one])]
         # The marker names the location in the table's entry, which unlike `locations` is empty for store 0.
         if len(matching) == 1:
@@ -200,8 +209,9 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
     async with _connect(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
         try:
             stores = grant.stores(cluster)
-            # Check the store that now has the objects of store 0, which may have been drained into an added one. The
-            # options of an added S3 store were lost with the MDS's record, so only those in the request can be tried.
+            # Check the store that now has the objects of store 0, which may have been drained into an added one.
+            # The request has the options, such as S3 credentials, that the administrator gave for store 0. Those of an
+            # added store were lost with the MDS's record, so the request's options are tried for it too.
             store_id = stores.table.resolve(0)
             grant.use_options(stores.table.entries[store_id].location, request.store_options)
             await stores.check(store_id)

@@ -59,6 +59,7 @@ async def has_matching_data(check: fsck.FilesystemCheck, store_id: int) -> bool:
     for partition in check.partitions.values():
         for ino, _, file_slice in traversal.iter_needed_slices(partition):
             assert file_slice.objects is not None
+            # If the slice's store has been drained, `resolve` returns the one that has its objects now.
             if check.table.resolve(file_slice.objects.store) != store_id:
                 continue
             expects_objects = True

@@ -77,7 +77,9 @@ async def report(cluster: Cluster, name: str) -> SpaceReport:
         for ino in metadata.partition_inos:
             records += await quotas.list_records(metadata, ino)
             removed += await quotas.list_records(metadata, ino, removed=True)
-    # A record's own `usage` is what counts towards its quota, not space in the store. A removed one has only limits.
+    # A record's own `usage` has its quota limits, and the bytes and files that count towards them. A removed record
+    # still has the counts from the moment of its removal, although the files are gone, so clear them. The space that it
+    # still occupies in the store is another figure, which comes from `space.directories`.
     for each in removed:
         each.usage.bytes = each.usage.files = 0
     # An attached quota directory is one that has a name in the root, so it is neither in the trash nor being restored.

@@ -1,4 +1,7 @@
-"""A set of names that has a fixed size in memory, at the price of false positives."""
+"""A set of names that has a fixed size in memory, at the price of false positives.
+
+`orphans` uses it to remember which objects are referenced. A false positive there only spares an orphan for one run.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ with the MDS, so it is not listed as a mount and does not prevent the deletion o
 
 Each partition keeps its own record of the session, from the first request that it gets. A *partition_ino* is any inode
 number of a partition, and serves only to address it.
+
+A partition measures timeouts, such as those of leases, on its own *clock*. That clock advances only when a command is
+applied, and by a limited step each time, so it stands still in a partition that gets no commands.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 
 RENEW_INTERVAL: Final = SESSION_TTL / 10
-"""Seconds between renewals. They also keep the partitions' clocks running while the file system is not mounted."""
+"""Seconds between renewals. As commands, they also advance the partitions' clocks while no mount sends any."""
 _END_TIMEOUT: Final = 2.0
 
 _log = logs.get("files")
@@ -49,7 +52,10 @@ class MaintenanceSession:
     async def renew(self, partition_ino: int, oldest_object: int = 0) -> None:
         """Keep the maintenance session alive in a partition, and adopt the list of object stores in the reply.
 
-        `oldest_object` is a promise that the session will commit no object with a lower number, so 0 promises nothing.
+        A session numbers the objects that it uploads, and then *commits* them, which makes them part of a file.
+        `oldest_object` promises that it will commit none with a lower number, so 0 promises nothing. The compactor
+        passes it, so that the scan for orphaned objects may delete its abandoned uploads while the session lasts.
+
         Raises CurveError.
         """
         renewal = RenewMaintenance(self.stores.acknowledged_version, oldest_object)
@@ -58,7 +64,9 @@ class MaintenanceSession:
 
     async def report_store(self, partition_ino: int) -> None:
         """Tell a partition the stores' size and free space, and that a worker is active. Raises CurveError."""
-        # Read the usage first, so that the partition can tell how much garbage was collected during the measurement.
+        # The partition estimates the free space between reports from how its usage has changed since the measurement.
+        # Garbage that is collected during the measurement may be missing from `space.free`. With the usage from before,
+        # the partition still counts that as freed. Too low an estimate would make it purge trash needlessly.
         usage = (await self.metadata.query(partition_ino, GetSpace())).usage.total
         space = await self.stores.space()
         report = ReportStore() if space is None else ReportStore(space.total, space.free, space.limit, usage)

@@ -6,6 +6,9 @@ file does not move it back, and new writes to it go to the regular stores.
 
 A snapshot keeps the original objects until it is deleted. Data that a clone has borrowed stays for as long as it is
 shared, because every clone would otherwise get its own copy.
+
+A `Chunk` here is 64 MiB of a file. `chunk.shared` has the numbers of its slices that snapshots or clones refer to.
+`partition_ino` is any inode number of the partition.
 """
 
 from __future__ import annotations

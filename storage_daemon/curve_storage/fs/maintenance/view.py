@@ -1,4 +1,8 @@
-"""Read key ranges from a point-in-time view of a partition, which `fs.metaserver.exports` serves."""
+"""Read key ranges from a point-in-time view of a partition, which `fs.metaserver.exports` serves.
+
+Queries are routed by inode number. Its high bits are the partition, so `partition << INO_BITS` addresses that one.
+An `ExportPage` without a position closes the view.
+"""
 
 from __future__ import annotations
 

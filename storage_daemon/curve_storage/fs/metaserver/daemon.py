@@ -31,6 +31,7 @@ class MetaServer:
         on_failed: Callable[[CurveError], None] | None = None,
     ) -> None:
         self.config = config
+        # `missing` tells what else the server needs to be ready. A metaserver needs nothing.
         self.daemon = ReplicaDaemon(
             config, "metaserver", mds_pb2.POOL_KIND_META, missing=lambda: None, clock=clock, on_failed=on_failed
         )

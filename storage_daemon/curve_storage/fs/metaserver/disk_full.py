@@ -34,6 +34,7 @@ async def watch(
         full = set()
         for group, machine in machines.items():
             try:
+                # This writes what was buffered in memory while the disk was full, and fails if it still is.
                 machine.write_deferred()
             except StoreReadOnly:
                 full.add(group)

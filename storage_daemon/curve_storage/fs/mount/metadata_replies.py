@@ -1,6 +1,10 @@
 """Encode the replies that give names or attributes to the kernel, and record what the kernel learns from them.
 
 `caching` is the result of `KernelCache.begin` for the request. It determines how long the kernel may cache the reply.
+
+`moved` tracks under which parent the kernel knows each directory, because another mount can move it. `statistics`
+counts requests by quota directory. `with_mapped_data` counts the holes of a file as data if mmap(2) may have filled
+them.
 """
 
 from __future__ import annotations

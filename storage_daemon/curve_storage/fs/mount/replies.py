@@ -74,6 +74,7 @@ def statfs(usage: QuotaUsage, store_free: int | None) -> bytes:
     `store_free` is None for a store of unknown size, which counts as having ample space.
     """
     room = _UNLIMITED_BYTES if store_free is None else store_free
+    # A maximum of 0 means no quota. The total is then what is used plus what is left.
     blocks = (usage.max_bytes or usage.bytes + room) // BLOCK_SIZE
     used_blocks = -(-usage.bytes // BLOCK_SIZE)
     free = max(0, blocks - used_blocks)

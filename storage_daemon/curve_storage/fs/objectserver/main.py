@@ -32,6 +32,7 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
     try:
         await server.start()
         await stop.wait()
+        # Pass the volume to a standby object server, if there is one, so that clients see no outage.
         await server.hand_over()
     finally:
         await server.stop()

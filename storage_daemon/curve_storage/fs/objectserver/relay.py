@@ -29,6 +29,7 @@ class RelayStore(ObjectServerClient):
     ) -> memoryview:
         """Send a request to the holder once. Unlike the base class, this follows no redirects."""
         channel = self._channels.channel(self._address)
+        # Name the intended server, so that another one that has reused its address refuses the request.
         meta = protocol.encode(replace(object_request, holder=self._holder))
         try:
             return (await channel.call(kind, meta, payload, timeout=max(TIMEOUT, min_timeout))).payload

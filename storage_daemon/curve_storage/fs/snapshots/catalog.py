@@ -54,6 +54,7 @@ async def read_pages(metadata: MetadataClient, snapshot: Snapshot, tree: Snapsho
     """
     for page in range(tree.first_page, tree.first_page + tree.pages):
         query = GetSnapshotPage(snapshot.id, page)
+        # Requests are routed by inode number, whose high bits are the partition.
         reply = await metadata.query(tree.partition << INO_BITS, query, expected=(errno.ESTALE,))
         if reply.errno:
             raise Aborted("the snapshot was deleted while it was being read", where=snapshot.name)

@@ -1,4 +1,8 @@
-"""Remove deleted snapshots, and what interrupted snapshots and restores have left. All functions raise CurveError."""
+"""Remove deleted snapshots, and what interrupted snapshots and restores have left. All functions raise CurveError.
+
+These are snapshots of shared file systems. An *unnamed* one is incomplete, temporary or deleted. Requests are routed by
+inode number, so `partition << INO_BITS` addresses a partition.
+"""
 
 from __future__ import annotations
 

@@ -31,6 +31,7 @@ async def _serve(path: Path, stop: asyncio.Event) -> None:
         closing.push_async_callback(cluster.close)
         worker = Worker(cluster, config)
         credentials = CredentialFiles(lambda: [config.tls])
+        # The two callbacks are the health probe, which has no check of its own, and the readiness probe.
         http = HttpEndpoint(
             *split_address(config.http),
             metrics.registry(),

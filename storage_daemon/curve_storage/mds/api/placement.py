@@ -39,6 +39,7 @@ async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> di
     """Group the copysets into the reply's replica sets, and return the position of each copyset's set."""
     monitor = context.monitor
     now = context.clock.monotonic()
+    # A quick filter: all other copysets are certainly healthy.
     suspects = set(find_suspect_copysets(context.tables, monitor, now))
     # The key is the pool, the members, the healthy members, and whether the copyset is available.
     groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
@@ -47,8 +48,10 @@ async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> di
         members = healthy = tuple(sorted(record.members))
         available = True
         if key in suspects:
+            # These replicas are corrupt or missing, wait for an upgrade, or store no new log entries.
             impaired = monitor.lost(record, now) | monitor.halted(record) | monitor.behind(record)
             healthy = tuple(m for m in members if m not in impaired and monitor.online(m, now) is OnlineState.ONLINE)
+            # With `allow_handover`, a copyset that has only just lost its leader still counts as available.
             available = monitor.is_available(record, now, allow_handover=True)
         groups.setdefault((record.pool, members, healthy, available), []).append(key)
     async for (pool, members, healthy, available), keys in cooperatively(groups.items(), 200):

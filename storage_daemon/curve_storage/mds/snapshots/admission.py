@@ -56,6 +56,7 @@ def check_disks(
     replaces_source = source.parent == TRASH_ID and not tables.has_live_clones(source.id)
     for disk, size in sorted(needed.items()):
         # A full copy could not avoid a disk that is in every copyset.
+        # `members_in` counts the pool's copysets on each disk.
         if tables.members_in[pool][disk] == len(tables.pool_copysets[pool]):
             continue
         reserved = sum(each[disk] for each in admitted)
@@ -67,6 +68,7 @@ def check_disks(
 
 def _room_on(context: MdsContext, disk: int, *, replaces_source: bool) -> int:
     """Return the bytes that a clone may take on a disk. `replaces_source` is for the only clone of a deleted volume."""
+    # The multiple of its capacity that a disk may promise to volumes.
     factor = context.config.over_provisioning
     capacity, used = context.disk_usage(disk)
     # Other volumes may still write all that they have allocated.

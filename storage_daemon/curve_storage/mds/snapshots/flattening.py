@@ -61,6 +61,7 @@ class Flattening:
         async with context.locks.hold(entry.id):
             current = self._tables.entries.get(entry.id)
             # The replies do not cover a rollback that began in the meantime.
+            # Such a rollback is either unfinished (`pending_clone`), or has changed the segments.
             if current is None or current.pending_clone or self._tables.segments_of(entry.id) != segments:
                 return
             await context.state.commit(replace(current, sources=(), flattening=False))

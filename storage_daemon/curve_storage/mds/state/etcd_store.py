@@ -23,6 +23,8 @@ class EtcdStore:
 
     def __init__(self, client: EtcdClient, guarded: FencedStore) -> None:
         self._client = client
+        # It commits only while this MDS leads, and while its last acknowledged commit is still in etcd. The latter
+        # detects an etcd that was rolled back.
         self._guarded = guarded
         self._marked = False
 

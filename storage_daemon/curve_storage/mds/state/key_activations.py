@@ -41,6 +41,7 @@ def activated_after(tables: Tables, fingerprint: str, *, ignored: Collection[str
 
 async def record(state: ClusterState, fingerprint: str) -> None:
     """Record that a key has become active."""
+    # `skip` raises a counter to at least this value, and stores it in etcd.
     await state.skip(_COUNTER_PREFIX + fingerprint, _highest_position(state.tables) + 1)
 
 

@@ -26,6 +26,7 @@ def encode(record: EntryRecord | FilesystemRecord) -> bytes:
     """
     if record.data_key is None:
         return b""
+    # `previous` names the former master key until the copies outside etcd have been replaced. A copy does not need it.
     return record.key_version.to_bytes(_VERSION_BYTES) + msgspec.msgpack.encode(replace(record.data_key, previous=""))
 
 

@@ -35,7 +35,10 @@ def with_disk_age(record: ChunkServerRecord, kept_ms: int) -> ChunkServerRecord:
 
 
 def check_not_rolled_back(record: ChunkServerRecord, kept_ms: int) -> None:
-    """Raise FailedPrecondition if the disk of a registering chunkserver was rolled back."""
+    """Raise FailedPrecondition if the disk of a registering chunkserver was rolled back.
+
+    `kept_ms` is the age that it reports. That is 0, and proves nothing, if the disk has no stored age.
+    """
     behind = record.kept_ms - kept_ms
     if kept_ms and behind > _ROLLBACK_THRESHOLD_MS:
         raise FailedPrecondition(

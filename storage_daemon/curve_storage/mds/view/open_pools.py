@@ -29,6 +29,7 @@ class OpenPools:
 
     def is_open(self, pool: PoolRecord) -> bool:
         """Return whether new data may be placed in the pool."""
+        # A pool is not `complete` until all of its copysets are stored, nor once its deletion has begun.
         return pool.complete and pool.id not in self._closing
 
     def find_pool(self, name: str, kind: int = BLOCK) -> PoolRecord | None:

@@ -68,6 +68,7 @@ async def chunks_by_copyset(segments: Iterable[SegmentRecord | FreedSegmentRecor
     chunks: defaultdict[CopysetKey, array[int]] = defaultdict(lambda: array("Q"))
     async for batch in batches(segments):
         for segment in batch:
+            # A segment's chunks have consecutive IDs, and `copysets` has the copyset ID of each, in that order.
             first = segment.first_chunk
             for copyset, run in groupby(unpack_ids(segment.copysets)):
                 end = first + len(list(run))

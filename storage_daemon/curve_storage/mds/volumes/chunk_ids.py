@@ -42,6 +42,7 @@ async def reserve(context: MdsContext) -> int:
     The counter starts from the wall time, so IDs that were issued just before a loss of metadata are not reused.
     """
     now = int(context.clock.wall())
+    # `floor` raises the counter once in a leader's term. A clock that is absurdly far ahead is ignored.
     floor = now * SERIALS_PER_SECOND if now < MAX_PLAUSIBLE_TIME else 0
     return await context.state.reserve(SERIAL, batch=256, floor=floor)
 
@@ -55,6 +56,7 @@ async def reserve_for_clone(context: MdsContext, min_sn: int) -> int:
 
     For example, with a `min_sn` of 1005 at the time 1000, the serial number is at least 1005 * 32.
     """
+    # Unlike `floor`, `minimum` applies to every call.
     sn = max(min_sn, context.wall_seconds())
     return await context.state.reserve(SERIAL, batch=256, minimum=sn * SERIALS_PER_SECOND)
 

@@ -32,7 +32,8 @@ def label_of(record: Record, member: Member) -> str:
 def recover(stored: Mapping[str, Record], volumes: Iterable[mds_pb2.Volume]) -> dict[str, Record]:
     """Rebuild the records of all replications from the labels of their volumes, and return them by name.
 
-    `stored` has the records in etcd, which may be outdated after a restore of the metadata.
+    `stored` has the records in etcd, which may be outdated after a restore of the metadata. Their `new_path`, the
+    path of a standby volume that was being created, is cleared.
     """
     labels = defaultdict[str, list[_Label]](list)
     for volume in volumes:

@@ -32,6 +32,7 @@ async def promote(local: LocalVolumes, point: PointId, *, term: int) -> bool:
     # The record names the points whose writes the volumes include, because the other site lets only those be
     # overwritten. Later points no longer qualify. This one must stay named after its deletion, as sent points do.
     record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms)).with_sent_point(point)
+    # `is_forced` means that a forced change of role is pending, which is now over.
     await local.save(record.with_role("primary").with_settings(term=term, is_forced=False))
     log.info("promoted a replication", replication=local.name, point=local.snapshot_name(point))
     return True
@@ -41,6 +42,8 @@ async def demote(local: LocalVolumes, number: int) -> None:
     """Take the volumes from their nodes, take a final point with this number, and become a standby."""
     if members := local.record.active.values():
         point = await local.reserve_point(number)
+        # This fences the nodes and marks the volumes with the point. The MDS checks those marks when it takes the
+        # snapshots, which therefore contain every write.
         await holding.take_from_nodes(local, point)
         await local.take_point(point, int(local.context.clock.wall() * 1000), members, check_marks=True)
     else:

@@ -45,6 +45,7 @@ async def _update_label(local: LocalVolumes, member: Member, volume: Volume) -> 
 
 async def _set_label(local: LocalVolumes, volume: Volume, value: str) -> None:
     if volume.labels.get(VOLUME_LABEL, "") != value:
+        # An instance of the service that is no longer the active one must stop here.
         await local.context.table.confirm_leadership()
         request = mds_pb2.UpdateVolumeRequest(volume=VolumeRef(id=volume.id), labels={VOLUME_LABEL: value})
         await local.context.mds.namespace.UpdateVolume(request)

@@ -21,6 +21,7 @@ class Site:
         desired_role: The role that the user has requested.
         published: The state that it has recently published, if any.
         is_forced: The user has requested a change of role that does not wait for the other site or the applications.
+        is_deleting: The deletion of the replication has been requested.
         busy_points: The points that full copies or backups are reading.
         is_held: A volume is attached to the replication, so that no node can write to it. Those of a standby are.
         is_in_use: A node or a client has a volume.

@@ -3,6 +3,9 @@
 A *point* is a group of snapshots, one for each volume at the same instant. Newer points have greater IDs, and an ID's
 `author` is the site that has taken the point. A point is *incomplete* if snapshots of it are missing. A volume is
 *marked* with a point (`AtPoint`) while it is attached to the replication and has exactly that point's data.
+
+Such a volume is *held*. `local.points` has the complete points, and `local.incomplete` a standby's newest point if that
+is incomplete. `local.all_points` has both.
 """
 
 from __future__ import annotations

@@ -26,6 +26,11 @@ class Transfer:
 
     It calls `on_progress` after each object that it has uploaded or downloaded.
 
+    Args:
+        local: The replication's record, volumes and snapshots at this site.
+        bucket: The objects through which the two sites exchange recovery points.
+        state: What the service's limit on concurrent transfers knows about this one.
+
     Attributes:
         done_bytes: The changed data that it has handled, before compression.
         full_keys: The user's names for the volumes that it copies in full.

@@ -1,8 +1,16 @@
 """Add the content that a backup has read to its packs, unless equal content is stored already.
 
-A *piece* is a unit of content, and its *digest* is the SHA-256 of that. Its stored copies, the *blobs*, are joined into
-*packs*. Its `number` is its place in a volume, and its *hint* lets the next backup recognize it without reading it.
-Those two describe one use of the content, so pieces that share blobs differ in them. A *page* is a group of pieces.
+A backup divides its source into *pieces*. The *digest* of a piece is the SHA-256 of its content, so equal digests show
+that content can be shared.
+
+The content is compressed and stored as a *blob*. Many blobs are joined into a *pack*, one object in the backup target.
+
+The source gives each piece an *identity*, which is known without reading it and changes whenever the content may have
+changed. For a volume, it contains the version of the chunk. A stored piece has a *hint*, a hash of its identity and its
+digest. The next backup computes the hint from the present identity and the stored digest. If the result is the same,
+the piece is unchanged and need not be read.
+
+A *page* is a group of consecutive pieces. Their list is stored like a piece, with a hint for the whole page.
 """
 
 from __future__ import annotations
@@ -45,7 +53,11 @@ class NewPieces:
     async def store(
         self, content: Content, batch: Sequence[SourcePiece[Any]], contents: list[bytes], known: KnownPieces
     ) -> list[Piece]:
-        """Return the pieces for what was read, and add those to packs whose content is not stored yet."""
+        """Return the pieces for what was read, and add those to packs whose content is not stored yet.
+
+        `contents` has the data of each piece in `batch`, and `content` says what kind of data it is. `known` has pieces
+        of the previous backup and of earlier attempts at this one.
+        """
 
         # The loss of metadata would affect many files, so it is stored twice.
         copies = 2 if content is Content.FILE_METADATA else 1
@@ -54,6 +66,7 @@ class NewPieces:
             """Return a stored piece with this content that can be shared. One of zeros has no blobs."""
             old = self._recent.get(digest) or known.by_digest.get(digest)
             # Share only a piece with as many copies, so that metadata never relies on a single one.
+            # A piece is unusable if one of its packs is damaged, missing or being retired.
             if old is not None and len(old.blobs) in (0, copies) and known.is_usable(old):
                 return old
             return None
@@ -66,6 +79,7 @@ class NewPieces:
             if not find(digest):
                 blobs = self._packs.add_blobs(compressed[digest], copies) if digest in compressed else ()
                 self._recent[digest] = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=b"")
+        # Pieces with equal content share blobs, but each has its own `number` (its place in a volume) and hint.
         pieces = []
         for each, digest in zip(batch, digests, strict=True):
             stored = find(digest)
@@ -74,11 +88,16 @@ class NewPieces:
         return pieces
 
     def store_listing(self, source: SourcePage[Any], pieces: list[Piece], *, is_complete: bool) -> Page:
-        """Store the list of a page's pieces twice. An incomplete page gets no hint, so it is never shared whole."""
+        """Store the list of a page's pieces twice, and return the page.
+
+        A page is incomplete if an error has interrupted it. Its finished pieces are listed so that the next attempt can
+        reuse them. It gets no hint, so that it is never taken for the whole page.
+        """
         data = format.encode_pieces(pieces)
         digest = hashlib.sha256(data).digest()
         hint = make_hint(source.identity, digest) if is_complete else b""
         blobs = self._packs.add_blobs(format.compress(data), copies=2)
         listing = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=hint)
         self._recent[digest] = listing
+        # `uses_of` gives the bytes that the pieces occupy in each pack.
         return Page(source.content, source.key, sum(piece.size for piece in pieces), listing, format.uses_of(pieces))

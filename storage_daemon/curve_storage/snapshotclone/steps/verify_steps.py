@@ -1,4 +1,8 @@
-"""The step that verifies a backup by reading all of it. After an interruption, it continues near where it was."""
+"""The step that verifies a backup by reading all of it. After an interruption, it continues near where it was.
+
+A backup's *index* lists *pages*, each a group of *pieces* of its content. The page's `listing` is a piece that names
+them. A *blob* is one stored copy of a piece, and a *pack* is an object that holds blobs.
+"""
 
 from __future__ import annotations
 

@@ -46,8 +46,10 @@ class SourcePage(NamedTuple, Generic[T]):
     """
 
     content: Content
+    # The page's position in a volume, or in a directory a hash of where it starts.
     key: int
     identity: bytes
+    # What the page adds to the backup's progress. File metadata adds nothing.
     progress_bytes: int
     list_pieces: Callable[[], Sequence[SourcePiece[T]]]
 

@@ -48,6 +48,7 @@ def abridge(backup: pb.Backup, verification: Verification | None) -> pb.LatestBa
     """Return the summary of a backup, with the result of the last check of its data if there has been one."""
     fields = ("id", "name", "state", "volume_path", "created_ms", "percent", "error", "stored_bytes")
     latest = pb.LatestBackup(backup=pb.Backup(**{name: getattr(backup, name) for name in fields}))
+    # All backups of one volume belong to the same series.
     latest.series = format.series_of(backup.id)
     if verification:
         latest.verified_ms = verification.time_ms

@@ -1,6 +1,9 @@
 """Build the `source` of a task: the description of the backup, volume or snapshot that the task reads.
 
 All three are described by a `BackupHeader`, which is also what a backup stores about itself.
+
+A *task* is a backup, restore or copy by the snapshotclone service. Its `TermContext` gives access to the MDS while this
+instance is the active one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Take write ownership of a shared volume without carrying cached data over from before."""
+"""Take write ownership of a shared volume without carrying cached data over from before.
+
+A *shared* volume is a block volume that is attached to several nodes. Only one of them, its *owner*, can write.
+"""
 
 from __future__ import annotations
 

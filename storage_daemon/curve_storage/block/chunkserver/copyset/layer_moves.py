@@ -55,6 +55,7 @@ def plan_move(stack: LayerStack, snapshots: Sequence[int]) -> Move | None:
 def _inherited_blocks(stack: LayerStack, origin: Origin, snapshots: Sequence[int]) -> int:
     """Return the blocks that a cloned chunk or any of its snapshots still reads from the origin."""
     # The first snapshot after the cloning, or else the present, sees the fewest layers, and so inherits the most.
+    # `origin.sn` and `layer.birth` are the volume's snapshot numbers at the cloning and at the layer's creation.
     oldest_view = first_view(origin.sn, snapshots)
     hidden = 0
     for layer in stack.layers:

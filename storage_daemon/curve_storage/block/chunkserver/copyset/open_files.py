@@ -67,6 +67,7 @@ class OpenFiles:
             oldest, owner = self._queue.popitem(last=False)
             if oldest.dirty:
                 dirty += 1
+            # Each access sets `used`, which gives the file its second chance.
             if oldest.dirty or oldest.used:
                 oldest.used = False
                 self._queue[oldest] = owner

@@ -9,6 +9,7 @@ import msgspec
 
 from curve_storage.errors import Corruption
 
+# The name under which a Raft snapshot carries the encoded `SnapshotDelta`, before its chunks.
 FILE = "difference"
 _VERSION = 2
 

@@ -58,6 +58,7 @@ class IncomingDirectory:
             for name, handle in layers.items():
                 await asyncio.get_running_loop().run_in_executor(self._copyset.context.io, os.fsync, handle.fd)
                 self.check_not_aborted()
+                # A handle closes its file with its last reference.
                 del self.handles[name]
                 self.closed_layers.add(name)
 

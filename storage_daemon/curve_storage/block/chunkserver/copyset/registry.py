@@ -24,7 +24,7 @@ def create_directory(path: Path, group: int) -> None:
 class ChunkReplicas:
     """Creates and destroys the `Copyset` state machines for `replica_server.copysets`.
 
-    The file pool must be scanned before any copyset is loaded.
+    The file pool, which has the spare chunk files, must be scanned before any copyset is loaded.
     """
 
     def __init__(self, context: CopysetContext) -> None:
@@ -56,6 +56,7 @@ class BlockCopysets(Copysets[Copyset]):
         super().__init__(data, ChunkReplicas(context), trash_retention=trash_retention)
         self._context = context
         self.with_deferred_writes = context.with_deferred_writes
+        """The copysets with committed writes that wait in memory for disk space."""
 
     def _free_spare_space(self) -> None:
         self._context.pool.delete_free_file()
@@ -72,5 +73,6 @@ class BlockCopysets(Copysets[Copyset]):
 
     def groups_with_bad_blocks(self) -> set[int]:
         """Return the IDs of the Raft groups that have a chunk with known bad blocks."""
+        # `files` knows the open chunk files. Each copyset remembers the bad blocks of its closed ones.
         closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing.in_closed_files}
         return self._context.files.groups_with_bad_blocks() | closed

@@ -11,6 +11,14 @@ on the disk.
 
 An *external payload* is the data of a large write that is stored in the chunk file instead of the write-ahead log. A
 *bad* block is corrupt or absent on this replica, and a *missing* chunk has no file here. Both are fetched from peers.
+
+A peer may have applied more of the log, so a fetch can put the files ahead of this replica's tables. Two kinds of read
+must notice that. This module only keeps the values that they compare:
+
+- A read of a chunk with snapshots (`layered_read`) could look for a block in the wrong file. If `fetches` differs from
+  `confirmed_fetches`, it waits until all committed entries are applied, and then raises `confirmed_fetches`.
+- A client that reads from a follower sends the `stamp` that it learned before it got its read index from the leader.
+  `replica_read_handlers` returns no data if the stamp has changed, because that index may be too old for the files.
 """
 
 from __future__ import annotations
@@ -48,7 +56,11 @@ from curve_storage.units import CHUNK_SIZE, MiB
 _FLUSHES_PER_YIELD: Final = 16
 """How many chunk headers a checkpoint writes before it yields to the event loop."""
 _AFTER_DISCARD: Final = CheckpointPolicy(256 * MiB, 10.0)
-"""The policy while discarded blocks wait for a checkpoint before they can be written without the write-ahead log."""
+"""The policy that brings the next checkpoint forward after a large discard.
+
+Until that checkpoint, the discarded blocks cannot take an external payload, so large writes reach the disk twice. If
+entry 10 wrote a block, 11 discarded it and 12 stored its payload there, a replay of 10 would destroy the only copy.
+"""
 _AT_ONCE: Final = CheckpointPolicy(1, 0.0)
 """The policy while dirty files take up most of the limit of open files."""
 _REPAIR_TIMEOUT: Final = 2.0
@@ -125,8 +137,11 @@ class Copyset(ReplicaFiles):
         self.prefetcher = FileOpener(chunks, state.layers, context.threads, context.on_slow_open)
         # Every request consults these tables, so they have short names.
         self.writers = state.writers
+        """Which writers are fenced, and which of their requests have been applied."""
         self.allocations = state.allocations
+        """The volume to which the MDS has assigned each chunk."""
         self.holds = state.holds
+        """The volumes whose replies to writes are delayed while a group snapshot is being taken."""
         self.membership = Membership(voters=())
         self.leader = False
         self.term = 0
@@ -140,10 +155,7 @@ class Copyset(ReplicaFiles):
         self.confirmed_fetches = 0
         """The value of `fetches` when this replica last confirmed that it had applied every committed entry."""
         self.stamp = 0
-        """A random number that is replaced whenever the files may get ahead of the log, or 0 until a read needs one.
-
-        A client that reads from a follower compares it, to notice that its read index may be too old for the data.
-        """
+        """A random number that is replaced whenever the files may get ahead of the log, or 0 until one is needed."""
         self.checkpoint_lock = asyncio.Lock()
         """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         self.load()
@@ -209,6 +221,7 @@ class Copyset(ReplicaFiles):
 
         See `ChunkDirectory.get` for errors.
         """
+        # The chunk of a volume with snapshots, or of a clone, can consist of several files (layers): its *stack*.
         if chunk_id in self.layers.stacks:
             return self.layers.stacks[chunk_id].volume
         owner = self.chunks.owner(chunk_id, wait)
@@ -295,7 +308,8 @@ class Copyset(ReplicaFiles):
             # needless.
             if meta.index == self._durable and not self.chunks.has_dirty and not self._must_rewrite_meta:
                 return self._durable
-            # A restart from this checkpoint repeats its deferred writes, so external payloads must avoid those chunks.
+            # A restart from this checkpoint repeats its deferred writes, which would destroy an external payload in
+            # their place. So writes to those chunks go through the write-ahead log until a later checkpoint.
             self._reserve_deferred(meta)
             dirty = self.chunks.take_dirty()
             changes = self.changes.encode(self.group, meta.index, meta.term)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from curve_storage.units import KiB
 
+# The memory that one open chunk file uses.
 MEMORY_PER_FILE = 19 * KiB
 _MIN_FILES = 16
 _DESCRIPTOR_SHARE = 1 / 3

@@ -11,6 +11,9 @@ The same task promptly repairs, even if the scrub is disabled, what is already k
   preallocated one is free, and all its blocks then count as bad.
 - *Damaged* chunks, whose repair has failed because the copyset has no other replica. They are checked again so that
   they are no longer reported once their blocks have been overwritten or deleted.
+
+A chunk's *head* is its header and checksum table. An open chunk file is *dirty* if it has changes that the next
+checkpoint must write. Its object is *stale* once the file has been closed or deleted, which any `await` allows.
 """
 
 from __future__ import annotations
@@ -263,6 +266,9 @@ class Scrubber:
         """Check a chunk's header and checksum table on disk, and schedule a rewrite if they are corrupt.
 
         Otherwise, corruption in a chunk that is never modified would go unnoticed until it is next opened.
+
+        A checkpoint writes only dirty chunks, and only the changed parts of their heads. `mark_head_changed` makes it
+        write the whole head, which is enough for a dirty chunk. `mark_dirty` does that and also makes the chunk dirty.
         """
         if chunk.stale:
             return
@@ -275,7 +281,8 @@ class Scrubber:
         if differs and chunk.dirty:
             # A write during the read may or may not explain the difference.
             chunk.mark_head_changed()
-        # Check again, because a checkpoint may have raced with the read in the thread.
+        # A clean chunk can differ without corruption: after the thread had read the old head, a write changed the one
+        # in memory and a checkpoint made the chunk clean again. So compare on the event loop, which excludes both.
         elif differs and not chunk.stale and chunk.head_on_disk_differs():
             copyset.chunks.mark_dirty(chunk)
             _corruption_found.inc()

@@ -4,6 +4,9 @@ A chunk may take its file from the pool as late as when the write that creates i
 counted until then. The count is not exact: other leaders admit writes to the same disks at the same time, and a new
 leader does not know what its predecessor admitted. The pool's reserve, the file system's margin
 (`ChunkPool.take_or_allocate`) and deferred writes absorb the excess.
+
+The *pool* here is the disk's stock of free chunk files. A *deferred* write is a committed one that a replica keeps in
+memory until its disk has space.
 """
 
 from __future__ import annotations

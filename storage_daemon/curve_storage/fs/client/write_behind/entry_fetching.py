@@ -2,7 +2,8 @@
 
 The metaserver's entries are still correct for all names that have not been changed under the lease. Names are fetched
 one at a time, until that has cost as much as fetching the whole directory would. For example, a directory with 640
-entries is fetched completely on its tenth miss.
+entries is fetched completely on its tenth miss. `cache_entry` never overwrites a name that was changed locally, and
+caches None for one that does not exist.
 """
 
 from __future__ import annotations

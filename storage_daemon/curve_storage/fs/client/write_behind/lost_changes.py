@@ -46,5 +46,6 @@ class LostChanges:
         if ino in self._inos:
             self._inos.discard(ino)
             # Keep the file until the kernel has the reply, because it may resend the request to the next data process.
+            # The callback runs when the coroutine that handles the current FUSE request ends.
             eager.add_done_callback(on_replied)
             raise OSError(errno.EIO, os.strerror(errno.EIO))

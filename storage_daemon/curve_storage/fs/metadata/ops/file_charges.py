@@ -1,7 +1,7 @@
 """Charge a file to the quotas while it has a name or is open.
 
 A file that has lost its last name counts only while a mount is known to have it open. `Inode.open_unlinked` records
-that it is being counted for this reason.
+that it is being counted for this reason. `Partition.charge_quota` takes the change in bytes, and then that in files.
 """
 
 from __future__ import annotations

@@ -8,8 +8,11 @@ A request that touches a leased inode gets a `LeaseConflict` and waits. The hold
 journal and releases the lease.
 
 A lease that is not renewed *expires*, on the partition's clock, which only commands advance. Its journal can still
-arrive *late*, so the mount's *session* record lists the lease in `journals` until the mount releases it. An expired
-lease may be put back, as `reinstated`, to protect such a journal. It then allows no new changes.
+arrive *late*, so the mount's *session* record lists the lease in `journals` until the mount releases it. Other
+mounts no longer wait, but a command that touches one of the inodes clears its lease ID, and the journal then fails.
+
+If a late journal has to wait for a read lease that another mount has taken since, `journal_replay` puts its lease back
+as `reinstated`. That keeps other mounts away from the inodes during the wait, but allows the holder no new changes.
 """
 
 from __future__ import annotations
@@ -125,8 +128,9 @@ def _create_lease(partition: Partition, session: MountSession, session_id: int, 
 def _require_no_late_journal(partition: Partition, session: MountSession, session_id: int) -> None:
     """Raise LeaseConflictError if a mount has not finished the journal of an expired lease.
 
-    The journal of a new lease could overtake that one. This check leaves a mount at most one open journal in each quota
-    directory, so its journals can be applied in any order.
+    Without this check, a mount could have two journals in one quota directory, and the newer changes could be applied
+    before the older ones. With it, the mount's open journals all belong to different quota directories. They share no
+    inode, so their order does not matter.
     """
     for lease_id in session.journals:
         lease = partition.state.leases.get(lease_id)
@@ -143,6 +147,7 @@ def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> li
     attributes. Skipped entries count towards the limit.
     """
     # An expired lease counts too while its journal is outstanding, because taking its inodes would lose that journal.
+    # `acquire_lease` does take such an inode from another mount, but only the one that the caller needs now.
     in_use = set(partition.state.leases)
     for session_id in sessions.list_open(partition):
         in_use.update(sessions.load(partition, session_id).journals)

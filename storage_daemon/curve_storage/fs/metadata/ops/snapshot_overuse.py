@@ -9,6 +9,10 @@ For example, a directory has a quota of 10 GiB, 8 GiB of files, and snapshots th
 maintenance worker can free enough, they at most have to wait for that.
 
 The store's *room* is its free space plus the bytes by which it can still grow.
+
+Each byte of a directory's files is in one counter of `SpaceUsage`: `live` (readable), `hidden` (overwritten), `trash`
+or `unlinked`. `shared` and `borrowed` overlap those four: they mark data that others refer to, and data that another
+directory owns. `held` is separate: it has left the files, and snapshots keep it.
 """
 
 from __future__ import annotations

@@ -53,6 +53,7 @@ def _is_cold(partition: Partition, inode: Inode, query: ListUnchangedFiles) -> b
     quota_dir = partition.get_quota_dir(inode.quota_dir)
     if quota_dir and quota_dir.filled_at >= query.modified_before:
         return False
+    # `inode.lease` is the last write lease that covered the file, and `state.leases` has those that still exist.
     return inode.lease not in partition.state.leases
 
 

@@ -1,4 +1,8 @@
-"""Requests that find and replace fragmented slices."""
+"""Requests that find and replace fragmented slices.
+
+A *chunk* here is a 64 MiB range of a file, which no slice crosses. The commands need a maintenance session, and run
+even while a metaserver's disk is full (`WhenFull.RUN`). Any mount may send the query, whose reply is never cached.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +53,7 @@ class Compact(BaseCommand[Reply], tag=50):
 
     Attributes:
         truncations, layout: `Inode.truncations` and `SlicesReply.layout` at the time when the slices were read.
+            They count truncations and compactions, and so reveal one that has happened since.
         removed: The sequence numbers of the replaced slices, in ascending order.
         added: The new slices, which take the highest of those numbers in the same order.
     """

@@ -48,4 +48,5 @@ class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
     unfinished: list[Number] = []
     late: list[Number] = []
 
+    # Every mount may send it. It is never answered locally, and neither the mount nor its kernel caches the reply.
     traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

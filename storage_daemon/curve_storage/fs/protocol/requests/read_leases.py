@@ -1,4 +1,9 @@
-"""Requests for read leases, and the ranges of inode numbers that they cover."""
+"""Requests for read leases, and the ranges of inode numbers that they cover.
+
+The `traits` say that even a read-only mount may send these commands, that they change no file, and that the mount first
+gives up a write lease on an inode that they concern. DECLINE means an empty reply while a metaserver's disk is full. A
+release has `kernel_caches` because the mount has answered its kernel under the lease, and must now be told of changes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Requests for the names in the root directory that belong to another partition."""
+"""Requests for the names in the root directory that belong to another partition.
+
+Partition 0 holds the root directory and its *referrals*. A name is first referred there (`AddReferral`), and then
+accepted by the other partition (`AcceptName`). It is removed in reverse order (`RevokeName`, `RemoveReferral`).
+`RevokeName` goes to the other partition, and `RemoveReferral` to partition 0. Wherever a client crashes, a quota
+directory in another partition thus has its referral, and no name exists twice.
+
+A referral is an entry that sends clients to the other partition. Its *ticket* is higher than that of all earlier ones.
+
+`when_full` says whether a command runs or must be retried while a metaserver's disk is full.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +47,8 @@ class AddReferral(BaseCommand[EntryReply], tag=130):
 class AcceptName(BaseCommand[Reply], tag=131):
     """Allow a partition to give a quota directory a name that the root directory refers to that partition.
 
-    Fails with ESTALE if the referral's serial number (`DirEntry.ticket`) may have been revoked.
+    Fails with ESTALE if the ticket may have been revoked. The partition remembers only the highest revoked ticket of
+    all names, so it refuses every new one up to that, even a valid one. The client then frees the name and retries.
     """
 
     name: bytes

@@ -1,4 +1,9 @@
-"""Requests that set quota aside for staged writes."""
+"""Requests that set quota aside for staged writes.
+
+A *staged* write has been acknowledged, but is only on the node's disk. Both commands run even while a metaserver's disk
+is full. A mount with a write lease sends `ReserveQuota` at once, but `RecallReservations` only after it has sent its
+journal and released the inode.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Requests that build a quota directory from a snapshot or a backup. They need an administrator's token."""
+"""Requests that build a quota directory from a snapshot or a backup. They need an administrator's token.
+
+The sender begins a restore, adds the items, and then finishes or aborts it. `tag` identifies a request on the wire.
+`when_full` says whether a command runs or must be retried while a metaserver's disk is full.
+"""
 
 from __future__ import annotations
 

@@ -55,24 +55,30 @@ class SnapshotSpaceReply(Reply):
     """The figures, in bytes, from which a client decides whether a quota directory may get another snapshot.
 
     Snapshots *hold* the data that the files have overwritten or deleted since. A directory's *tenant* is the namespace
-    of its PVC. Three limits apply:
+    of its PVC. The snapshot is refused if the first cost below reaches its limit, or another exceeds its own. A limit
+    of None is not checked. `fs.snapshots.admission` applies this rule, and a more lenient one for backups.
 
         Limit on                               Cost                    Limit
-        the directory's snapshots              `held` + `inherited`    a multiple of the size of `directory`
+        the directory's snapshots              `held` + `inherited`    a multiple of the quota of `directory`, if any
         those of the tenant's deleted ones     `held_by_deleted`       `deleted_limit`
         the object store                       `held` + growth         `store_room`
 
-    The growth that another snapshot is expected to cause is the smaller of `held` and `unshared`.
+    The second limit exists because deleting and recreating a PVC resets `held`, although its snapshots remain.
+
+    The growth is the smaller of `held` and `unshared`: another snapshot is expected to hold as much again, but can add
+    only data that no snapshot has yet. With 10 GiB held and 4 GiB unshared, the store must have room for 14 GiB.
 
     Attributes:
         held: What the directory's snapshots hold, including their own metadata.
         unshared: The data of its files that no snapshot or clone refers to yet.
-        held_by_deleted: This counts only the directories in this partition.
-        deleted_limit: The sum of the limits of the tenant's existing directories. It is None if there is nothing to
-            check, because this directory has no limit or its limit alone covers `held_by_deleted`.
+        held_by_deleted: What the snapshots of the tenant's deleted directories in this partition hold.
+        deleted_limit: The sum of the first limit over the tenant's existing directories in this partition. It is None
+            if this directory has no quota. It is also None if this directory's limit alone covers `held_by_deleted`,
+            because the check would pass, and computing the sum reads every quota directory.
         store_room: What the store accepts after it has grown and all recoverable space has been freed, if known.
-        inherited: The cost that a clone takes over from its deleted source. If snapshots keep 10 GiB of the source and
-            the clone's files still use 7 GiB of that, it is 3 GiB. Only one clone of each source is charged.
+        inherited: What a clone is charged for the snapshots of its deleted source, which makes no more requests that a
+            limit could refuse. If they keep 10 GiB and the clone's files still use 7 GiB of that, its quota covers
+            those, and this is 3 GiB. Only one clone of each source is charged, so that the data counts once.
     """
 
     directory: QuotaDirectory | None = None
@@ -154,7 +160,8 @@ class BeginCapture(BaseCommand[Reply], tag=106):
 class QuiesceWriters(BaseCommand[Reply], tag=107):
     """Wait until no mount holds a write lease in the files of which a snapshot is being taken.
 
-    With `freeze`, all changes of files in the partition are then delayed briefly.
+    With `freeze`, all changes of files in the partition are then delayed until `ResumeWriters` or a short timeout. Only
+    a snapshot of several partitions needs that, so that their separately opened views show the same instant.
     """
 
     id: Number

@@ -1,4 +1,8 @@
-"""Requests for the table of object stores, and the search for files to move to the cold store."""
+"""Requests for the table of object stores, and the search for files to move to the cold store.
+
+The *store table* lists a file system's object stores. Partition 0 has the original, and the others have copies. The
+*cold store* takes large files that have not changed for a long time.
+"""
 
 from __future__ import annotations
 
