@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -22,5 +23,6 @@ async def test_full_log_does_not_grow_while_released_files_are_being_recycled(re
         release=lambda: False,
         _slow_checkpoint_will_free_space=lambda: False,
     )
+    state._is_space_expected = partial(Checkpointer._is_space_expected, state)  # type: ignore[arg-type]
     await Checkpointer._run(state, [])  # type: ignore[arg-type]
     assert relocation.run.await_count == (0 if recycling else 1)
