@@ -17,13 +17,14 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile
 from curve_storage.block.chunkserver.disk.open_limit import ProcessLimits, open_file_limit, process_limits
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
+from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
 from curve_storage.consensus.host.raft_host import RaftHost
-from curve_storage.errors import DiskFailed
+from curve_storage.errors import DiskFailed, InvalidArgument, Unavailable
 from curve_storage.units import BLOCK_SIZE, GiB, MiB
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
@@ -91,6 +92,64 @@ async def test_checkpoint_fails_after_an_early_sync_has_consumed_the_error(
     with pytest.raises(DiskFailed):
         await machine.checkpoint()
     assert machine.durable_index() == 0
+
+
+async def test_file_whose_early_sync_has_failed_never_returns_its_old_data(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the checksums in memory can reveal the lost write, and the kernel lets the second sync succeed."""
+    machine = parts.Disk(tmp_path / "data", files=24, open_limit=4).create()
+    write_to_chunks(machine, parts, 1)
+    await machine.checkpoint()
+    first = machine.chunks.get(1)
+    on_disk = [os.pread(first.fd, DATA_START + BLOCK_SIZE, 0)]
+
+    def lose_pages_once(descriptor: int) -> None:
+        if descriptor == first.fd and on_disk:
+            os.pwrite(descriptor, on_disk.pop(), 0)
+            raise OSError(errno.EIO, "lost")
+
+    monkeypatch.setattr(os, "fdatasync", lose_pages_once)
+    for chunk in range(1, 21):
+        apply(machine, parts.write(chunk, 0, block(77), 1 + chunk))
+    assert not on_disk
+    assert machine.is_bad(machine.chunks.get(1), 0)
+
+
+async def test_failed_checkpoint_leaves_no_unsynced_file_behind_although_others_are_closed_meanwhile(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = parts.Disk(tmp_path / "data", files=24, open_limit=4).create()
+    chunks = machine.chunks
+    write_to_chunks(machine, parts, 5)
+    # A checkpoint has flushed these files, and others replace them before it fails for lack of space.
+    taken = chunks.take_dirty()
+    for file in taken:
+        chunks.flush(file)
+    for chunk in range(6, 18):
+        apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+    assert all(file.stale for file in taken)
+    synced: set[str] = set()
+    monkeypatch.setattr(os, "fdatasync", lambda descriptor: synced.add(os.readlink(f"/proc/self/fd/{descriptor}")))
+    chunks.put_back_dirty(taken)
+    await machine.checkpoint()
+    assert synced >= {str(file.path) for file in taken}
+
+
+async def test_read_whose_file_is_closed_again_and_again_reports_no_corruption(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = parts.Disk(tmp_path / "data").create()
+    write_to_chunks(machine, parts, 1)
+    await machine.checkpoint()
+
+    def close_instead_of_reading(file: ChunkFile, *_: object) -> bool:
+        machine.chunks.close(file)
+        return False
+
+    monkeypatch.setattr(ChunkFile, "_read_nowait", close_instead_of_reading)
+    with pytest.raises(Unavailable):
+        await verified_read.read(machine, 1, 0, BLOCK_SIZE, repairer=None)
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
@@ -197,12 +256,19 @@ async def test_event_loop_keeps_serving_while_a_request_waits_for_a_closed_file(
     request = asyncio.ensure_future(requests[kind]())
     try:
         await disk.until_waiting(1)
-        # This block was never written, so its read needs no disk.
-        assert await read(node, channel, 3, MiB, BLOCK_SIZE) == bytes(BLOCK_SIZE)
-        assert not request.done()
+        # This block was never written, so its read needs no disk. But it must not overtake a committed entry, which
+        # the followers may have applied. Without knowing the owners, the leader waits before it proposes the entry.
+        other_read = asyncio.ensure_future(read(node, channel, 3, MiB, BLOCK_SIZE))
+        is_committed = knows_owners and kind != "read"
+        if not is_committed:
+            await other_read
+        with pytest.raises(InvalidArgument):
+            await read(node, channel, 3, 1, BLOCK_SIZE)
+        assert not request.done() and other_read.done() != is_committed
     finally:
         disk.resume.set()
     await request
+    assert await other_read == bytes(BLOCK_SIZE)
     expected = {"write": block(77), "batch": block(77), "discard": bytes(BLOCK_SIZE)}.get(kind, block(1))
     assert await read(node, channel, 1, 0, BLOCK_SIZE) == expected
     assert disk.reads_on_the_loop == 0

@@ -513,6 +513,10 @@ class ChunkDirectory:
 
     def sync_now(self, chunk: ChunkFile) -> bool:
         """Sync a dirty chunk ahead of its checkpoint, blocking the event loop, and return whether that worked."""
+        if self.sync_error is not None:
+            # A second sync would wrongly succeed. The file must stay open, because only its checksums in memory show
+            # that the disk has old data.
+            return False
         try:
             chunk.flush()
         except OSError:
@@ -533,10 +537,10 @@ class ChunkDirectory:
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:
         """Include these changed chunks in the next checkpoint again, because the current one has failed."""
         # `mark_dirty` would skip the chunks that were taken but not flushed, because their flag is still set.
-        waiting = set(map(id, self._dirty))
+        waiting = set(self._dirty)
         for chunk in chunks:
             # The chunk may have been deleted, closed or replaced since it was taken, so look up its present file.
             current = self.get(chunk.id)
-            if current is not None and id(current) not in waiting:
+            if current is not None and current not in waiting:
                 current.dirty = True
                 self._dirty.append(current)

@@ -84,9 +84,10 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
     Raises:
         ChunkNotExist: The chunk was never written.
         Corruption: No replica has a good copy of a block.
-        Unavailable: The replicas that may have a good copy cannot be reached.
+        Unavailable: The replicas that may have a good copy cannot be reached, or the file was closed too often.
         DiskFailed: The read failed.
     """
+    was_interrupted = False
     for _ in range(_MAX_ATTEMPTS):
         await copyset.open_chunk(chunk_id)
         if copyset.has_deferred_writes and chunk_id in copyset.deferred:
@@ -101,10 +102,15 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
         data, bad = await read_checked(copyset, chunk, offset, length)
         if data is None:
             # The file was closed or replaced during the read.
+            was_interrupted = True
             continue
         if not bad:
             return data
         await repairer.repair(copyset, chunk_id, bad)
+    if was_interrupted:
+        raise Unavailable(
+            "the read was interrupted: the chunk was closed while it was read", where=f"chunk {chunk_id}", todo="Retry"
+        )
     raise Corruption(
         "the bytes still do not match their checksums after repair",
         where=f"chunk {chunk_id} offset {offset}",
