@@ -242,7 +242,7 @@ class ConsensusHost(Protocol):
         ...
 
     def may_have_lost_groups(self) -> bool:
-        """Return whether the WAL has lost its newest segment, and with it any group that was created there."""
+        """Return whether the WAL has damaged or missing parts, which may have held all the records of a group."""
         ...
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:

@@ -17,8 +17,8 @@ Data written by a newer version is not damage. It is left untouched, and its rep
 A replica has two parts. Its directory holds the *state machine*, which is its data as of a checkpoint. Its Raft votes
 and entries are in the write-ahead log that all groups of the disk share, and that the Raft *host* manages. A replica is
 created in its directory first and in the log second, and is removed from the log first. A directory without a record in
-the log is therefore an interrupted creation if it has applied no entry and the log has not lost its end. Otherwise it
-is unusable.
+the log is therefore an interrupted creation if it has applied no entry and the log has lost no records. Otherwise it is
+unusable.
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ class Member:
         return sorted(self.log.groups)
 
     def may_have_lost_groups(self) -> bool:
-        return self.log.is_end_lost
+        return self.log.may_have_lost_groups
 
     def add_group(self, group: int, machine: Any, membership: Membership | None = None) -> None:
         found = self.engine.add_group(group, Watched(machine, self), membership, self.now)  # type: ignore[arg-type]

@@ -261,7 +261,7 @@ def test_loss_of_the_newest_segments_marks_groups_corrupt(tmp_path: Path, loss: 
     # The first start ends before it has written anything.
     opened(tmp_path).close()
     log = opened(tmp_path)
-    assert log.groups[5].corrupt and log.groups[6].corrupt and "missing" in log.damage[0] and log.is_end_lost
+    assert log.groups[5].corrupt and log.groups[6].corrupt and "missing" in log.damage[0] and log.may_have_lost_groups
     # Group 5 is rebuilt. That must not remove the evidence against group 6.
     log.remove_group(5)
     commit(log)

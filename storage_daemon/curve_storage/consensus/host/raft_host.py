@@ -392,7 +392,7 @@ class RaftHost:
         return sorted(self.engine.log.groups)
 
     def may_have_lost_groups(self) -> bool:
-        return self.engine.log.is_end_lost
+        return self.engine.log.may_have_lost_groups
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
         replica = self.engine.add_group(group, machine, membership, self._monotonic())

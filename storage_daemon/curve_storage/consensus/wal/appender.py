@@ -199,15 +199,18 @@ class LogAppender:
         self._open_part()
         self._encode_record(BATCH)
 
-    def _start_segment(self) -> bool:
-        """Start a new segment, which begins with the state of every group. Returns False if no file is ready."""
+    def _start_segment(self, skipped: int = 0) -> bool:
+        """Start a new segment, which begins with the state of every group. Returns False if no file is ready.
+
+        `skipped` is how many sequence numbers to leave out after the current segment, if there is one.
+        """
         file = self.pool.take()
         if file is None:
             return False
         sequence = 1
         end = 0
         if self.segments:
-            sequence = self._current.sequence + 1
+            sequence = self._current.sequence + 1 + skipped
             end = self._current.tail
             self._close_part()
             self._unsealed = self._current

@@ -14,7 +14,7 @@ A segment can be damaged so badly that it is taken for a free file. What reveals
 - The oldest segment simply appears to have been reclaimed. No term or vote is lost, because the next segment repeats
   them. If a state machine still needed its entries, its group is marked as corrupt when it is started.
 - The loss of the newest segment leaves a WAL that ends with a *seal*, the record that is added to a segment once the
-  start of the next one is durable. The replay reports that as damage.
+  start of the next one is durable. The replay reports that as damage, and the WAL continues behind a gap.
 - The loss of the only segment leaves an empty WAL, which has no record of the replicas on the disk.
 """
 

@@ -80,6 +80,7 @@ class RecoveredLog:
         free: The files that may be overwritten.
         damage: A description of each damaged place.
         is_end_lost: Whether the last of `segments` is sealed, so that at least one newer segment has been lost.
+        may_have_lost_groups: Whether a damaged place may have held all the records of a group that `groups` lacks.
     """
 
     groups: dict[int, GroupLog] = field(default_factory=dict)
@@ -87,6 +88,7 @@ class RecoveredLog:
     free: list[DiskFile] = field(default_factory=list)
     damage: list[str] = field(default_factory=list)
     is_end_lost: bool = False
+    may_have_lost_groups: bool = False
 
 
 class _Copies:
@@ -149,6 +151,7 @@ class Replay:
             group.corrupt = group.corrupt or text
         else:
             self._unproven = set(self._result.groups)
+            self._result.may_have_lost_groups = True
 
     def _replay_segment(self, segment: WalSegment, known_end: int | None, *, is_oldest: bool, is_newest: bool) -> None:
         groups_before = set(self._result.groups)

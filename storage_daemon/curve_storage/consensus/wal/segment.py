@@ -37,7 +37,7 @@ class WalSegment:
     """A live WAL segment.
 
     Attributes:
-        sequence: The number of the segment, which is one more than that of the previous segment.
+        sequence: The number of the segment, which is one more than that of the previous one unless that was lost.
         salt: A random number in all of its records, which tells them from older records in the same file.
         tail: The offset at which the next record is written.
         last_index_of: For each Raft group, the highest index of its entries in this segment, not counting those that

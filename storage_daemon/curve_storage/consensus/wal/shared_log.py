@@ -57,8 +57,8 @@ class SharedLog(ReclaimingAppender):
         super().__init__(disk, config, salt)
         self.damage: list[str] = []
         """A description of each damaged place found during recovery."""
-        self.is_end_lost = False
-        """Whether recovery has found that the newest segment is missing."""
+        self.may_have_lost_groups = False
+        """Whether recovery has found damage that may have held all the records of a group."""
         self._waiting: deque[Callable[[], bool]] = deque()
         """Appends that are waiting for space. Each returns False if it still cannot proceed."""
         self._suspended = False
@@ -73,7 +73,7 @@ class SharedLog(ReclaimingAppender):
         self.groups = recovered.groups
         self.segments = recovered.segments
         self.damage = recovered.damage
-        self.is_end_lost = recovered.is_end_lost
+        self.may_have_lost_groups = recovered.may_have_lost_groups
         self._files.update({segment.sequence: segment.file for segment in recovered.segments})
         for file in recovered.free:
             self.pool.add_free(file)
@@ -82,11 +82,12 @@ class SharedLog(ReclaimingAppender):
             self._durable_sequence = self._current.sequence
         # A segment gets a last record, its *seal*, once it has a successor. If the newest one is sealed, appending to
         # it would overwrite the evidence that its successor was lost. A new segment instead begins with the state of
-        # every group, which includes that the group is corrupt.
-        if not self.segments or self.is_end_lost:
+        # every group, which includes that the group is corrupt. It skips the number of the lost one, so that later
+        # starts find the loss too, in case this one ends before the server has acted on it.
+        if not self.segments or recovered.is_end_lost:
             if not self.pool.free:
                 self.pool.prepare(beyond_limit=True)
-            self._start_segment()
+            self._start_segment(skipped=1)
 
     def _file(self, sequence: int) -> DiskFile:
         file = self._files.get(sequence)
