@@ -114,9 +114,17 @@ class CopysetCaller:
         return self._slots[key[0] if self._locate(key).is_local else 0]
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
-        """Make each copyset commit the volume's new epoch, so that it rejects writers with an older one.
+        """Do what `send_epoch` does, and wait until the read leases of the volume's earlier writers have expired.
 
-        Such a writer can still read from a follower while it has a read lease, so this also waits until those expire.
+        Until then, such a writer can still read from a follower.
+        """
+        if lease_seconds := await self.send_epoch(volume, epoch, copysets, timeout):
+            await asyncio.sleep(lease_seconds)
+
+    async def send_epoch(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> float:
+        """Make each copyset commit the volume's epoch, so that it rejects writers with an older one.
+
+        Return the seconds for which such a writer may still have a read lease.
 
         Raises:
             Unavailable: A copyset cannot be reached within `timeout` seconds.
@@ -127,9 +135,7 @@ class CopysetCaller:
         )
         failed = [(key, e) for key, e in zip(copysets, results, strict=True) if isinstance(e, BaseException)]
         if not failed:
-            if lease_seconds := max((each for each in results if isinstance(each, float)), default=0.0):
-                await asyncio.sleep(lease_seconds)
-            return
+            return max((each for each in results if isinstance(each, float)), default=0.0)
         for _, error in failed:
             if not isinstance(error, Unavailable):
                 raise error

@@ -8,11 +8,11 @@ import pytest
 
 from curve_storage.block.chunkserver import replica_read_handlers
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.leader_client import LeaderClient
 from curve_storage.block.chunkserver.read_leases import ReadLeases
 from curve_storage.block.client import read_index
 from curve_storage.block.client.nearest_reads import NearestReads
 from curve_storage.block.client.read_index import ReadIndex
-from curve_storage.block.client.volume import BlockVolume
 from curve_storage.consensus.host.raft_host import RaftHost
 from tests.simulation.mutations.registry import CLUSTERS, NEAREST_READS, mutation
 
@@ -30,13 +30,28 @@ def read_indexes_outlive_writes(patch: pytest.MonkeyPatch) -> None:
 @mutation("A read index is used for blocks that the client has read at the leader since", NEAREST_READS, "late write")
 def read_indexes_outlive_leader_reads(patch: pytest.MonkeyPatch) -> None:
     touch = NearestReads.touch
+    begin_mutation = NearestReads.begin_mutation
 
-    async def mutate(self: BlockVolume, kind: Any, group: int, chunk: int, offset: int, length: int, data: Any) -> None:
-        await self._data.mutate(kind, group, chunk, offset, length, data)
-        touch(self._reads, group, chunk, offset, length)
+    def begin_and_touch(self: NearestReads, *blocks: int) -> int:
+        touch(self, *blocks)
+        return begin_mutation(self, *blocks)
 
     patch.setattr(NearestReads, "touch", lambda *_: None)
-    patch.setattr(BlockVolume, "_mutate", mutate)
+    patch.setattr(NearestReads, "begin_mutation", begin_and_touch)
+
+
+@mutation("A new read index is used for blocks whose write is still in flight", NEAREST_READS, "write in flight")
+def read_indexes_ignore_writes_in_flight(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(NearestReads, "begin_mutation", NearestReads.touch)
+    patch.setattr(NearestReads, "end_mutation", lambda *_: None)
+
+
+@mutation("A replica takes a client's word that it has caught up with its files", NEAREST_READS, "forged index")
+def stamps_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
+    async def read_index(*_: Any, **__: Any) -> int:
+        return 0
+
+    patch.setattr(LeaderClient, "read_index", read_index)
 
 
 @mutation("A read index is used for a segment that was allocated since", NEAREST_READS, "new segment")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,11 +14,14 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.errors import Fenced
+from curve_storage.errors import Fenced, NotLeader, Unavailable
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.volumes.segments import Segments
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
-from curve_storage.units import BLOCK_SIZE, GiB, KiB
-from curve_storage.wire.replica_reads import LEASE_EXPIRY_SECONDS
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
+from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
+from curve_storage.wire.replica_reads import LEASE_EXPIRY_SECONDS, REPLICA_READ_PREFIX, STAMP
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.world import MDS, StorageMachine
@@ -152,9 +156,11 @@ async def test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros(s
 @on_site
 async def test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned(site: Site) -> None:
     at_leader = await site.admin.open("/v", read_only=True)
+    # A client reads the blocks that it is writing itself at the leader.
+    predecessor = await site.admin.open("/v")
     device = await site.open()
     await site.pause_applying(site.leader)
-    writing = asyncio.ensure_future(device.write(0, block("b")))
+    writing = asyncio.ensure_future(predecessor.write(0, block("b")))
     await asyncio.sleep(0.3)
     assert await read(device) == "b"
     reading = asyncio.ensure_future(read(at_leader))
@@ -162,6 +168,47 @@ async def test_leader_that_applies_last_does_not_hide_what_a_follower_has_return
     await site.pause_applying(site.leader, False)
     assert await reading == "b"
     await writing
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_write_in_flight_does_not_disappear_once_another_client_has_read_it(is_batched: bool, is_renewed: bool) -> None:
+    @on_site
+    async def scenario(site: Site) -> None:
+        reader = await site.admin.open("/v", read_only=True)
+        assert await read(reader) == "a"
+        device = await site.open()
+        await asyncio.sleep(0.55 if is_renewed else 0.0)
+        # The write is delayed on its way to the leader, and its acknowledgement on the way back.
+        may_send, may_end = asyncio.Event(), asyncio.Event()
+        send = device._data.request
+
+        async def delayed(kind: int, *arguments: Any) -> Any:
+            if kind != MessageType.CHUNK_WRITE:
+                return await send(kind, *arguments)
+            await may_send.wait()
+            reply = await send(kind, *arguments)
+            await may_end.wait()
+            return reply
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(device._data, "request", delayed)
+            if is_batched:
+                patch.setattr(device._data, "_send", lambda batch, flush: device._data._retry_individually(batch, None))
+            write = batched(device.start_write, device, 0, block("b")) if is_batched else device.write(0, block("b"))
+            writing = asyncio.ensure_future(write)
+            await asyncio.sleep(0.01)
+            # If half of the lease has passed, this renews the read index, which then lacks the write.
+            assert await read(device, BLOCK_SIZE) == "a"
+            await asyncio.sleep(0.02)
+            await site.pause_applying(site.near)
+            may_send.set()
+            await asyncio.sleep(0.05)
+            assert (await read(reader), await read(device)) == ("b", "b")
+            may_end.set()
+            await writing
+
+    scenario()
 
 
 @on_site
@@ -179,6 +226,44 @@ async def test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time(sit
     first = await read(device)
     await site.pause_applying(site.near, False)
     assert (first, await read(device)) == ("c", "c")
+
+
+@on_site
+async def test_clone_with_a_forged_index_cannot_read_what_was_later_written_to_its_source(site: Site) -> None:
+    admin = site.admin
+    await admin.snapshot("/v@s")
+    await admin.clone("/v@s", "/c")
+    clone = await site.open("/c")
+    await site.pause_applying(site.near)
+    # On the other replicas, the source then has its file to itself, and overwrites the block in it.
+    await admin.flatten("/c")
+    await admin.delete("/v@s")
+    await admin.settle()
+    await asyncio.sleep(10)
+    await admin.write("/v", "s...")
+    await site.announce_commit(site.far)
+    # The first read repairs the block from one of them.
+    site.corrupt_first_block()
+    channel = clone._calls.channel(clone._calls.route(site.group).members[site.near.host.member_id])
+    _, chunk = clone._segments.get(0)[0]
+    vector = VECTOR.pack(site.group, clone.volume_id, clone.epoch, clone.generation, 0, 0)
+    stamp = 0
+
+    async def read_with_index_0() -> set[bytes]:
+        nonlocal stamp
+        letters = set()
+        for _ in range(5):
+            meta = REPLICA_READ_PREFIX.pack(0, stamp) + vector + EXTENT.pack(chunk, 0, 0, BLOCK_SIZE)
+            with suppress(NotLeader, Unavailable):
+                reply = await channel.call(MessageType.REPLICA_READ, meta, timeout=5)
+                (stamp,) = STAMP.unpack(reply.meta)
+                letters.add(bytes(reply.payload[:1]))
+        return letters - {b""}
+
+    assert await read_with_index_0() == set()
+    await site.pause_applying(site.near, False)
+    await asyncio.sleep(1)
+    assert await read_with_index_0() == {b"a"}
 
 
 async def expect_fenced_or(letter: str, device: BlockVolume) -> None:
@@ -272,12 +357,72 @@ async def test_large_read_right_after_a_write_stays_on_the_node_and_waits_for_no
 
 @on_site
 async def test_small_reads_stay_on_the_node_across_leases_and_beside_writes(site: Site) -> None:
+    # An ordinary simulated disk sometimes takes longer than a replica waits for its log.
+    site.near.process.slow = 0.1
     device = await site.open()
     for _ in range(200):
         await device.write(LARGE, block("b"))
         assert bytes(await batched(device.start_read, device, 0, BLOCK_SIZE)) == block("a")
         await asyncio.sleep(0.02)
     assert site.bytes_read("remote") == 0
+
+
+@on_site
+async def test_restore_of_the_metadata_does_not_wait_for_the_lease_of_the_current_writer(site: Site) -> None:
+    await site.take_over_and_write("b")
+    backup = site.admin.back_up_metadata()
+    device = await site.open()
+    # The restore sends the present epoch to the copysets of a segment that the backup lacks.
+    await device.write(GiB, block("c"))
+    waits: list[float] = []
+    fence = CopysetCaller.fence
+
+    async def timed_fence(*arguments: Any) -> None:
+        began = site.now
+        await fence(*arguments)
+        waits.append(site.now - began)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CopysetCaller, "fence", timed_fence)
+        restoring = asyncio.ensure_future(site.admin.restore_metadata(backup))
+        while not restoring.done():
+            await site.expect_near_read(device)
+            await asyncio.sleep(0.2)
+        await restoring
+    assert max(waits) < 0.3
+
+
+@pytest.mark.parametrize("has_new_leaders", [False, True])
+def test_allocating_a_segment_in_other_copysets_waits_for_no_lease(
+    has_new_leaders: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(admin: Administrator) -> None:
+        world = admin.world
+        await admin.create("/v", "a...")
+        request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path="/v"), holder=holder_messages.for_node("node"))
+        await admin.call(admin.mds.namespace.AttachVolume, request)
+        await asyncio.sleep(2 * LEASE_EXPIRY_SECONDS)
+        node = world.chunkservers[0].process.name
+        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=admin.process, deadline=5.0, node=node)
+        device = await BlockVolume.open(cluster, path="/v", timeout=60)
+        for chunk in range(8):
+            await device.read(chunk * CHUNK_SIZE, LARGE)
+        known = admin.tables.segments_of(device.volume_id).copysets()
+        if has_new_leaders:
+            await asyncio.sleep(LEASE_EXPIRY_SECONDS)
+            for machine, successor in zip(world.chunkservers, world.chunkservers[1:], strict=False):
+                for group, copyset in machine.server.copysets.by_group.items():
+                    if copyset.leader:
+                        transfer = partial(machine.host.transfer_leader, group, successor.host.member_id)
+                        machine.process.loop.later(0, transfer)
+            await asyncio.sleep(0.1)
+        began = world.scheduler.time
+        await device.write(GiB, block("b"))
+        assert world.scheduler.time - began < 0.5
+        assert admin.tables.segments_of(device.volume_id).copysets() != known
+
+    monkeypatch.setattr(Segments, "_width", lambda *_: 4)
+    run_scenario(scenario, copysets=12)
 
 
 @on_site
@@ -321,6 +466,8 @@ CHECKS = {
     "late write": test_late_write_of_a_crashed_process_does_not_disappear_once_it_was_read,
     "new segment": test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros,
     "slow leader": test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned,
+    "write in flight": partial(test_write_in_flight_does_not_disappear_once_another_client_has_read_it, False, True),
+    "forged index": test_clone_with_a_forged_index_cannot_read_what_was_later_written_to_its_source,
     "repair": test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time,
     "takeover": test_fenced_client_reads_nothing_old_from_a_replica_that_has_missed_the_fence,
     "new leader": test_takeover_waits_for_a_lease_that_a_former_leader_has_granted,

@@ -9,7 +9,7 @@ files durable. Every 4 KiB block has a checksum, and a block that fails verifica
 - `integrity`: verified reads, repair and scrubbing.
 - `space`: what happens when this disk or a peer's disk is full, and how the space of snapshots is reclaimed.
 - `service`, `read_handlers`, `write_handlers`, `handler_context`, `messages`: the data-plane request handlers.
-- `replica_read_handlers`, `read_leases`: the reads that clients send to their nearest replica.
+- `replica_read_handlers`, `read_leases`, `leader_client`: the reads that clients send to their nearest replica.
 - `snapshot_service`, `changed_blocks`: the requests for snapshots, clones and incremental backups.
 - `ticket_service`, `ticket_revocations`: the direct reads of file system mounts.
 - `store`, `statistics`, `metrics`, `inventory`: what the chunkserver reports to the MDS and to Prometheus.

@@ -29,6 +29,7 @@ from curve_storage.block.chunkserver.disk.open_limit import open_file_limit, pro
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
+from curve_storage.block.chunkserver.leader_client import LeaderClient
 from curve_storage.block.chunkserver.metrics import ChunkServerGauges
 from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.snapshot_service import SnapshotService
@@ -116,8 +117,8 @@ class ChunkServer:
             host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)
         )
         self.service = ChunkService(
-            host, self.copysets, self.pool, self.disk, self.repairer, self.statistics,
-            daemon.cluster_clock,
+            host, self.copysets, self.pool, self.disk, self.repairer,
+            LeaderClient(daemon.channels, daemon.address_book), self.statistics, daemon.cluster_clock,
         )  # fmt: skip
         self.service.register(daemon.server)
         SnapshotService(host, self.service).register(daemon.server)

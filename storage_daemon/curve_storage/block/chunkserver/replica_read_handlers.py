@@ -11,7 +11,9 @@ so a matching stamp means that the index includes whatever the event has brought
 A client repeats a read at the leader after any error here, so a replica simply refuses whatever it is not sure of.
 
 A client is not trusted with the index. One that sends a wrong index gets outdated data of its own volume, but never
-makes a replica apply an entry.
+makes a replica apply an entry. Nor can it read files that are ahead of the log, where a clone could find what was later
+written to its source. A replica therefore *confirms* each new stamp before it serves data: it gets a read index for
+itself, and applies it.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ import msgspec
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
 from curve_storage.block.chunkserver.handler_context import HandlerContext
+from curve_storage.block.chunkserver.leader_client import LeaderClient
 from curve_storage.block.chunkserver.messages import decode
 from curve_storage.block.chunkserver.read_handlers import ReadHandlers, check_batch, check_epoch
 from curve_storage.block.chunkserver.read_leases import ReadLeases
@@ -49,12 +52,18 @@ class ReplicaReadHandlers:
     """The handlers for READ_INDEX, which the leader serves, and REPLICA_READ, which any replica serves."""
 
     def __init__(
-        self, context: HandlerContext, reads: ReadHandlers, leases: ReadLeases, statistics: IoStatistics
+        self,
+        context: HandlerContext,
+        reads: ReadHandlers,
+        leases: ReadLeases,
+        leaders: LeaderClient,
+        statistics: IoStatistics,
     ) -> None:
         self._context = context
         self._host = context.host
         self._reads = reads
         self._leases = leases
+        self._leaders = leaders
         self._statistics = statistics
 
     # ---- At the leader
@@ -77,7 +86,7 @@ class ReplicaReadHandlers:
         check_epoch(copyset, VectorMeta(meta.group, meta.volume, meta.epoch, meta.generation, 0, 0))
         has_lease = meta.wants_lease and not copyset.writers.is_fenced(meta.volume, meta.epoch, meta.generation)
         if has_lease:
-            self._leases.grant(meta.volume)
+            self._leases.grant(meta.volume, meta.epoch)
         # Without further writes, the replica would learn only from the next heartbeat that the last one is committed.
         self._host.announce_commit(meta.group, meta.replica)
         request.reply(msgspec.msgpack.encode(ReadIndexReply(copyset.applied, has_lease)))
@@ -98,8 +107,8 @@ class ReplicaReadHandlers:
         request.reserve_reply(total)
         target = memoryview(read_buffer(total))
         remaining: list[tuple[Extent, int]] | None = None
-        if has_applied(copyset, index):
-            remaining = self._read_cached(copyset, meta, extents, target)
+        if copyset.is_stamp_confirmed and has_applied(copyset, index):
+            remaining = self._reads.read_cached_extents(copyset, meta, extents, target)
             if not remaining:
                 request.reply(_pack_stamp(stamp), target, flush=True)
                 self._statistics.record_read(total, perf_counter() - started, len(extents))
@@ -122,27 +131,32 @@ class ReplicaReadHandlers:
     ) -> None:
         """Finish a read that waits for the disk, or, if `remaining` is None, first for the log to be applied."""
         if remaining is None:
+            if not copyset.is_stamp_confirmed:
+                await self._confirm_stamp(copyset, stamp)
             await self._wait_until_applied(copyset, index)
             check_epoch(copyset, meta)
             if not self._check_stamp(request, copyset, stamp):
                 return
-            remaining = self._read_cached(copyset, meta, extents, target)
+            remaining = self._reads.read_cached_extents(copyset, meta, extents, target)
         await self._reads.read_remaining_extents(copyset, meta, target, remaining)
         # The stamp has changed if this read, or anything else in the meantime, has fetched blocks from a peer.
         if self._check_stamp(request, copyset, stamp):
             request.reply(_pack_stamp(stamp), target, flush=True)
             self._statistics.record_read(len(target), perf_counter() - started, len(extents))
 
-    def _read_cached(
-        self, copyset: Copyset, meta: VectorMeta, extents: list[Extent], target: memoryview
-    ) -> list[tuple[Extent, int]]:
-        """Read the extents that need no waiting, and return the others. The stamp and the index must be checked."""
-        # After a fetch, chunks with snapshots cannot be read until it is *confirmed* that the replica has applied what
-        # the peer had. The matching stamp and the applied index confirm that. A leader does not take a client's word
-        # for it, because its ordinary reads rely on the confirmation too. It uses a read barrier instead.
-        if not copyset.leader:
+    async def _confirm_stamp(self, copyset: Copyset, stamp: int) -> None:
+        """Wait until the replica has applied every entry whose effects its files can have had when it chose `stamp`."""
+        group = copyset.group
+        if copyset.leader:
+            await self._host.read_barrier(group)
+        else:
+            leader = self._host.status(group).leader
+            index = await self._leaders.read_index(group, leader=leader, follower=self._host.member_id)
+            await self._wait_until_applied(copyset, index)
+        # Every fetch changes the stamp, so there has been none in the meantime if it is still the same.
+        if copyset.stamp == stamp:
+            copyset.is_stamp_confirmed = True
             copyset.confirmed_fetches = copyset.fetches
-        return self._reads.read_cached_extents(copyset, meta, extents, target)
 
     def _check_stamp(self, request: Request, copyset: Copyset, stamp: int) -> bool:
         """Return whether the request has the replica's stamp. If not, answer it with that stamp and no data.

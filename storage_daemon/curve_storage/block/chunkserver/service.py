@@ -30,6 +30,7 @@ from curve_storage.block.chunkserver.integrity.verified_read import (
     read_checked,
     read_deferred_for_peer,
 )
+from curve_storage.block.chunkserver.leader_client import LeaderClient
 from curve_storage.block.chunkserver.messages import (
     AllocateMeta,
     ChunkOfGroup,
@@ -77,6 +78,7 @@ class ChunkService:
         pool: ChunkPool,
         disk: DiskMonitor,
         repairer: Repairer,
+        leaders: LeaderClient,
         statistics: IoStatistics,
         cluster_clock: Clock,
     ) -> None:
@@ -90,7 +92,7 @@ class ChunkService:
         self.revocations = TicketRevocations()
         self.reads = ReadHandlers(self.context, repairer, statistics)
         self._leases = ReadLeases(host, cluster_clock)
-        self._replica_reads = ReplicaReadHandlers(self.context, self.reads, self._leases, statistics)
+        self._replica_reads = ReplicaReadHandlers(self.context, self.reads, self._leases, leaders, statistics)
         self._writes = WriteHandlers(
             self.context, copysets, pool, self.space, self.revocations, statistics, cluster_clock
         )
@@ -131,7 +133,7 @@ class ChunkService:
 
     def _on_fenced(self, request: Request, meta: FenceMeta, refusal: Any, error: CurveError | None) -> None:
         """Answer a fence. The fenced writer gets no more read leases, but the MDS must wait for those that it has."""
-        lease_seconds = self._leases.remaining_seconds(meta.group, meta.volume)
+        lease_seconds = self._leases.remaining_seconds(meta.group, meta.volume, meta.epoch)
         if refusal is None and error is None and lease_seconds:
             request.reply(b"", _encode(FenceReply(lease_seconds)), flush=True)
         else:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -58,6 +58,15 @@ _unpack_stamp: Final = STAMP.unpack
 _STAMP_SIZE: Final = STAMP.size
 
 
+class _Mutation(NamedTuple):
+    """The blocks that a write or a discard changes."""
+
+    group: int
+    chunk: int
+    offset: int
+    length: int
+
+
 class _NearBatch:
     """Reads of one copyset that `index` covers, and that are sent to its replica in one frame."""
 
@@ -76,7 +85,7 @@ class _NearBatch:
 
 
 class NearestReads:
-    """Routes the chunk reads of one volume. Every write and discard must be reported to `touch` when it ends."""
+    """Routes the chunk reads of one volume. Every write and discard must be reported when it begins and ends."""
 
     def __init__(self, cluster: Cluster, session: VolumeSession, data: BatchingDataPath) -> None:
         self._session = session
@@ -93,6 +102,9 @@ class NearestReads:
         self._renewals: dict[ReadIndex, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
         self._batches_in_flight = 0
+        # The mutations in flight, by the keys that `begin_mutation` has returned.
+        self._mutations: dict[int, _Mutation] = {}
+        self._last_key = 0
 
     @property
     def inflight(self) -> int:
@@ -103,8 +115,20 @@ class NearestReads:
         if self._tasks:
             await self._tasks.cancel_and_wait()
 
+    def begin_mutation(self, group: int, chunk: int, offset: int, length: int) -> int:
+        """Record that a write or a discard is about to be sent, and return the key for `end_mutation`."""
+        if not (self._is_enabled and self._wants_lease):
+            return 0
+        self._last_key += 1
+        self._mutations[self._last_key] = _Mutation(group, chunk, offset, length)
+        self.touch(group, chunk, offset, length)
+        return self._last_key
+
+    def end_mutation(self, key: int) -> None:
+        self._mutations.pop(key, None)
+
     def touch(self, group: int, chunk: int, offset: int, length: int) -> None:
-        """Record that a request to the leader has ended, with any outcome. Call this before reporting that outcome."""
+        """Record that the leader may have newer data for a range than the read indexes requested so far include."""
         index = self._indexes.get(group)
         if index is not None:
             index.touch(chunk, offset, length, self._monotonic())
@@ -291,6 +315,10 @@ class NearestReads:
         task = self._renewals.get(index)
         if task is None:
             index.begin_renewal()
+            # These may be committed only after the leader has chosen the new index.
+            for mutation in self._mutations.values():
+                if mutation.group == route.group:
+                    index.touch(mutation.chunk, mutation.offset, mutation.length, self._monotonic())
             task = self._renewals[index] = self._tasks.spawn(self._renew(route, index))
         return task
 

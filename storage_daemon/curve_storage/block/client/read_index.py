@@ -9,9 +9,10 @@ A read must return data that is at least as new as that of every request to its 
 - Requests that ended before the index was requested are included in the index.
 - The writes of other nodes cannot end during the read lease.
 - Earlier reads from the same replica, with the same stamp, cannot have returned newer data.
-- That leaves this client's own requests to the leader. They *touch* their blocks when they end, and the index is not
-  good for touched blocks. Reads count too, because they can reveal a write that was never acknowledged, such as one
-  that timed out or that a crashed process had sent. So does the lookup of a segment, which can allocate it.
+- That leaves this client's own requests to the leader. They *touch* their blocks, and the index is not good for touched
+  blocks. A write or a discard does so for as long as it is in flight, because another client can read its data before
+  it is acknowledged. A read does so when it ends, because it can reveal a write that was never acknowledged, such as
+  one that timed out or that a crashed process had sent. So does the lookup of a segment, which can allocate it.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class ReadIndex:
         return not touched or not touched & _mask_of(offset, length)
 
     def touch(self, chunk: int, offset: int, length: int, now: float) -> None:
-        """Record that a request to the leader has ended, with any outcome."""
+        """Record that neither the index nor the one that is being requested is good for a range from now on."""
         # Without a lease, the index covers no read that begins from now on.
         if now < self._lease_end:
             self._touched[chunk] = self._touched.get(chunk, 0) | _mask_of(offset, length)

@@ -277,9 +277,10 @@ class BlockVolume:
         # No exclusive lock exists, so there is nothing to wait for.
         key, _ = self._range_lock.acquire_shared(offset, offset + length)
         group, chunk = location
+        mutation = self._reads.begin_mutation(group, chunk, offset & _CHUNK_MASK, length)
 
         def ended(result: Buffer, error: BaseException | None) -> None:
-            self._reads.touch(group, chunk, offset & _CHUNK_MASK, length)
+            self._reads.end_mutation(mutation)
             self._range_lock.release(key)
             done(result, error)
 
@@ -459,10 +460,11 @@ class BlockVolume:
     async def _mutate(
         self, kind: MessageType, group: int, chunk: int, offset: int, length: int, payload: Buffer
     ) -> None:
+        mutation = self._reads.begin_mutation(group, chunk, offset, length)
         try:
             await self._data.mutate(kind, group, chunk, offset, length, payload)
         finally:
-            self._reads.touch(group, chunk, offset, length)
+            self._reads.end_mutation(mutation)
 
     # ---- Partial blocks
 

@@ -181,7 +181,8 @@ class Segments:
         known = self._context.tables.segments_of(entry.id).copysets()
         new = [key for key in copysets if key not in known]
         if new:
-            await self._caller.fence(entry.id, entry.epoch, new, min(timeout, self._context.config.fence_timeout))
+            # The read leases of previous writers ended when the existing segments were fenced.
+            await self._caller.send_epoch(entry.id, entry.epoch, new, min(timeout, self._context.config.fence_timeout))
 
     def choose(self, entry: EntryRecord) -> tuple[PoolRecord, list[CopysetKey]]:
         """Return the volume's pool, and choose the copyset of each chunk of a new segment.

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
+from curve_storage.block.chunkserver.leader_client import LeaderClient
 from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.snapshot_service import SnapshotService
 from curve_storage.block.chunkserver.statistics import IoStatistics
@@ -50,6 +51,7 @@ class Node:
             self.disk.pool,
             self.disk.monitor,
             self.repairer,
+            LeaderClient(self.channels, book),
             self.statistics,
             SystemClock(),
         )

@@ -156,6 +156,8 @@ class Copyset(ReplicaFiles):
         """The value of `fetches` when this replica last confirmed that it had applied every committed entry."""
         self.stamp = 0
         """A random number that is replaced whenever the files may get ahead of the log, or 0 until one is needed."""
+        self.is_stamp_confirmed = False
+        """Whether this replica has caught up with its files since `on_newer_data`. See `replica_read_handlers`."""
         self.checkpoint_lock = asyncio.Lock()
         """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         self.load()
@@ -180,6 +182,7 @@ class Copyset(ReplicaFiles):
     def on_newer_data(self) -> None:
         """Record that the files may now have the effects of entries that this replica has not applied yet."""
         self.stamp = 0
+        self.is_stamp_confirmed = False
 
     # ---- Applying the log
 
