@@ -90,6 +90,7 @@ class Driver:
                 self._background_tasks.append(asyncio.create_task(replications.run()))
         if options.role in ("node", "all"):
             self._host = VolumeHostClient(options.volumehost)
+        # `signer` names the Kubernetes certificate signer from which to request this process's certificate.
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
@@ -176,6 +177,7 @@ class Driver:
         return self._certificate.problem if self._certificate is not None else None
 
     async def _segments(self, options: Options) -> dict[str, str]:
+        """Return this node's topology labels, which CSI calls *segments*."""
         if not DRIVERS[options.kind].topology:
             return {}
         return topology.segments(await self._nodes.labels(options.node), options.driver)

@@ -35,6 +35,7 @@ class Options:
     certificate: Path = Path("/var/lib/curve/certificate")
     publish: bool = False
     http: str = ""
+    # Of the nodes that attach a shared block volume, only its owner can write. Pods request ownership on this port.
     ownership_port: int = 0
     nodes: dict[str, str] = field(default_factory=dict)
     log_level: str = "info"

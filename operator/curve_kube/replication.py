@@ -18,6 +18,15 @@ A person sets it to "false" to get an ordinary volume.
 """
 Action = Literal["Promote", "Demote", "Drill"]
 ClaimState = Literal["Bound", "Reserved", "Releasing", "Missing", "Conflict", "Unsupported"]
+"""The state of a PVC in a replication.
+
+    Bound        It has the replicated data.
+    Reserved     The data waits for it.
+    Releasing    It was deleted, but it or its PersistentVolume still exists.
+    Missing      It waits, but there is no data.
+    Conflict     It has other data, or cannot use the replicated data.
+    Unsupported  It cannot be replicated.
+"""
 
 
 class _Model(BaseModel):
@@ -95,5 +104,6 @@ class SiteStatus(_Model):
     @property
     def is_serving(self) -> bool:
         """Whether this site is the primary, and is not about to give that role up."""
+        # "Superseded" means that both sites are primary, and the other one was promoted last.
         is_demoting = self.request is not None and self.request.action == "Demote" and self.request.is_running
         return self.role == "Primary" and self.phase not in ("Demoting", "Superseded") and not is_demoting

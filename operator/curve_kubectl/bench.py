@@ -1,4 +1,8 @@
-"""Measure a StorageClass with a temporary claim and pod."""
+"""Measure a StorageClass with a temporary claim and pod.
+
+A *job* is one I/O pattern of `probe.JOBS`, and its *depth* is the number of threads that run it at once. `base` is the
+spec of an idle pod. The `Collector` reads the cluster's metrics, from which `measure` derives the load of each disk.
+"""
 
 from __future__ import annotations
 

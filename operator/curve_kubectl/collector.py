@@ -32,6 +32,7 @@ class Collector:
 
     Attributes:
         objects: The Kubernetes objects behind the latest state.
+        records: What the diagnosis needs of those objects, in its own model.
         failures: Why a kind could not be listed in all namespaces, by the name of the kind.
     """
 
@@ -92,6 +93,7 @@ class Collector:
 
     def _ask_mds(self) -> ClusterState:
         try:
+            # Run the CLI in one of Curve's pods. `curve state` asks the MDS and prints the result as JSON.
             container = self.kubectl.choose_container(self.pods)
             return bundle.decode_state(self.kubectl.execute(container, ["curve", "state"]))
         except CurveError as error:

@@ -1,4 +1,4 @@
-"""Temporary pods that run the functions of `probe`."""
+"""Temporary pods in which the kubectl plugin inspects nodes and runs benchmarks, with the functions of `probe`."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ def wait_until_running(kubectl: Kubectl, name: str, deadline: float) -> Pod:
 
 def call(kubectl: Kubectl, name: str, function: Callable[..., Any], timeout: float, **arguments: Any) -> Any:
     """Run one of the node inspection or benchmark functions of `probe` inside a pod, and return its result."""
+    # The pod reads the source of `probe` from standard input. `operand` refuses text that could pass for an option.
     command = ["python3", "-", operand(function.__name__), operand(json.dumps(arguments))]
     return json.loads(
         kubectl.execute(container_of(kubectl, name), command, stdin=inspect.getsource(probe), timeout=timeout)

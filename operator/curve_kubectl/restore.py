@@ -6,6 +6,9 @@ A PVC is restored through the CSI driver. The command creates a VolumeSnapshotCo
 VolumeSnapshot for it, and a PVC with that VolumeSnapshot as its data source. The name of the VolumeSnapshot is derived
 from the backup, so a PVC's data source shows whether an earlier command has created it, and from which backup. The two
 helper objects are deleted once the PVC is bound. `run` shows the order of the steps.
+
+`curve(...)` runs a `curve` command and returns its JSON output. `user` is a kubectl client for a namespace that is
+being restored. `backup.shared` tells the backup of a shared PVC from that of a block PVC.
 """
 
 from __future__ import annotations

@@ -76,6 +76,7 @@ def _is_curves(labels: Mapping[str, str]) -> bool:
 
 def _select_objects(collector: Collector) -> list[KubeObject]:
     """Return the objects to save in full. Events and users' pods are saved only as records in the states."""
+    # `records` is the diagnosis's summary of Kubernetes. The subjects are the PVCs, pods and other objects in it.
     subjects = inventory.list_subjects(collector.records)
     # The operator may run in another namespace. It records that in the clusters that it manages.
     operator_namespaces = {

@@ -3,6 +3,9 @@
 A volume in the trash keeps the name and the spec of its former PersistentVolume in its labels. A restore creates that
 PersistentVolume and a PVC again, bound to each other, and then takes the volume out of the trash. The recorded spec is
 not trusted, so only its checked parts are used.
+
+`user` is a Kubernetes client for the user's namespace. `curve` runs a `curve` command in a CSI controller's pod, and
+returns its JSON output. `drivers` says for each of Curve's CSI drivers whether it provides shared files.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Find the CurveSnapshotSchedules that select each PVC of a namespace.
 
 A tenant can create thousands of both, so a selector is evaluated once for all PVCs, as a bitmap of their positions.
+
+A `Claim` is a PVC, and is passed with its labels. A schedule's `kind` says whether it makes snapshots or backups.
 """
 
 from __future__ import annotations

@@ -106,7 +106,10 @@ class NewerVersion(FailedPrecondition):
 
 
 class Fenced(FailedPrecondition):
-    """The writer's (epoch, generation) is older than the volume's, so it must stop writing permanently."""
+    """A newer writer has taken over the volume, so this one must stop writing permanently.
+
+    Writers are ordered by the *epoch* of their attachment, then by the *generation*, which counts the opens within it.
+    """
 
     code = "fenced"
 

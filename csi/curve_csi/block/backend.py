@@ -62,6 +62,7 @@ class BlockBackend:
     def __init__(self, client: MdsClient, driver: str, tls: TlsFiles | None = None) -> None:
         self.backups = BackupClient(client, tls, deadline=MDS_TIMEOUT)
         self._clock = SystemClock()
+        # This collects the requests for VolumeSnapshots that are to be taken at one instant.
         self.barrier = Barrier(self._clock)
         self.client = client
         self.driver = driver

@@ -11,6 +11,7 @@ Mode = csi.VolumeCapability.AccessMode
 WRITER_MODES = {Mode.SINGLE_NODE_WRITER, Mode.SINGLE_NODE_SINGLE_WRITER, Mode.SINGLE_NODE_MULTI_WRITER}
 READER_MODES = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
 SHARED_MODES = {Mode.MULTI_NODE_MULTI_WRITER, Mode.MULTI_NODE_READER_ONLY}
+"""The modes that attach a volume to several nodes. They are supported only for raw block devices."""
 FILESYSTEMS = ("ext4", "xfs")
 DEFAULT_FILESYSTEM = "ext4"
 

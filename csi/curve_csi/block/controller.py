@@ -174,8 +174,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         try:
             return await self._create(request, wanted)
         # The snapshotclone service reports a full pool with the same error as an overload, which would be retried on
-        # this node forever. The pool's free space tells them apart. Another node may be selected only if no earlier
-        # call has left anything on this one.
+        # this node forever. The bytes that the pool can still provision (`left`) tell them apart. Another node may be
+        # selected only if no earlier call has created anything on this one.
         except ResourceExhausted as error:
             if not has_begun and pools[wanted.pool].left < wanted.size:
                 raise PoolFull(error.what, where=error.where, todo=error.todo) from error

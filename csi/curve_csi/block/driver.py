@@ -1,4 +1,8 @@
-"""Assemble the controller and node services of the block driver."""
+"""Assemble the controller and node services of the block driver.
+
+The CSI process calls the factories in `SERVICES`. `trim_gate` keeps fstrim away from a path that is being mounted or
+unmounted, and `topology` means that the nodes report CSI topology segments.
+"""
 
 from __future__ import annotations
 

@@ -117,6 +117,7 @@ def _check_headroom(size: int) -> None:
     directory = Path(tempfile.gettempdir())
     # The most that mkfs writes by default is the log of XFS, which takes 1/2048 of the device within these bounds.
     needed = min(max(size // 2048, 64 * MiB), 2 * GiB)
+    # No database is involved: this borrows the limit on what one may write to a nearly full node disk.
     if headroom.is_node_disk(directory) and headroom.room_for_database(directory, 0) < needed:
         raise Unavailable(
             "cannot check the volume for the remains of an interrupted mkfs: the node's disk has no room for a trial "

@@ -45,6 +45,7 @@ Those that only apply when a volume is created, such as `pool`, are accepted and
 because an administrator would expect them to take effect.
 """
 PURGE_LABEL = "csi.on-delete"
+"""The volume label that remembers `onDelete`, "trash" or "purge", until the volume is deleted."""
 
 
 @dataclass(frozen=True)
@@ -54,9 +55,10 @@ class Parameters:
     Attributes:
         on_delete: "trash" keeps a deleted volume in the trash; "purge" frees its space immediately.
         accessibility: "anywhere", or "zone" to restrict a volume to the zones of the PVC's topology requirement.
-        write_ownership: How a pod becomes the writer of a ReadWriteMany volume, or "" for the default.
+        write_ownership: How a pod becomes the writer of a ReadWriteMany volume: by writing (AUTOMATIC, or ""), or by
+            asking for it (EXPLICIT).
         labels: The settings that are stored as labels of the volume.
-        properties: Those of a volume that is created empty. Any other volume has the properties of its source.
+        properties: Settings such as the sector size, for a volume that is created empty. Any other has its source's.
     """
 
     pool: str = ""

@@ -238,7 +238,8 @@ async def _grow_offline(device: str, staging: str, kind: str, options: list[str]
     try:
         await filesystem.grow_unmounted(device)
     except CurveError as error:
-        # Mounting a half-resized file system would erase the marker by which the next call repairs it.
+        # An unfinished resize is noted in ext4's "last mounted on" field, so that the next call repairs it. Mounting
+        # would overwrite that note.
         if await filesystem.is_resize_interrupted(device):
             raise
         _log_failed_growth(device, error)

@@ -1,6 +1,6 @@
 """The CSI controller service of the file system driver, which manages volumes and their snapshots.
 
-It has no attach operation, because any number of nodes can mount a volume.
+A *volume* here is the quota directory of a shared PVC. Any number of nodes can mount it, so nothing is attached.
 
 Several methods call `FilesystemBackend.size` only because it raises NotFound for a missing volume.
 """

@@ -1,6 +1,7 @@
 """The CSI node service of the file system driver, which bind-mounts volumes into pods (see `node_mounts`).
 
-It keeps no state, and has no staging step.
+A *volume* here is the directory of a shared PVC, or a whole file system. The node has one FUSE mount of each file
+system, from which all pods get their bind mounts. The service keeps no state, and has no staging step.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def _publish(
         self, volume: VolumeId, target: str, request: csi.NodePublishVolumeRequest, report_step: Callable[[str], None]
     ) -> None:
+        # These are the mount options that can differ between pods: `ro` and `noexec`.
         restrictions = capabilities.restrictions(request.volume_capability, request.readonly)
         present = mounts.mount_at(target)
         if present is not None and (

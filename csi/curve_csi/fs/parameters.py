@@ -12,6 +12,7 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.model import snapshot_space
 
 KNOWN = ("filesystem", "maxFiles", "uid", "gid", "mode", snapshot_space.PARAMETER, "clusterID")
+"""The supported keys. `clusterID` is checked elsewhere, and keys with RESERVED_PREFIX belong to the CSI sidecars."""
 ATTRIBUTES = ("clusterID",)
 """The volumeAttributes that a PersistentVolume may have."""
 _IO_LIMITS = ("iops", "bandwidth")
@@ -31,7 +32,7 @@ class Parameters:
         uid: The owner of a new PVC's root directory.
         gid: The group of that directory.
         mode: The permission bits of that directory.
-        labels: The settings that are stored as labels of the directory.
+        labels: The labels of that directory, which hold `snapshotSpacePercent`, the limit on its snapshots' space.
     """
 
     filesystem: str

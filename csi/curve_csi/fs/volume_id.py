@@ -68,6 +68,7 @@ def parse(text: str) -> VolumeId:
     names = found[3].split("/") if found and found[3] else []
     # The driver creates only top-level directories, so an ID with a cluster has exactly one name.
     if found is None or {"", ".", ".."} & set(names) or (found[1] and len(names) != 1):
+        # This raises a more specific NotFound if the ID is that of a block volume.
         other_driver.refuse_volume(text, shared=True)
         raise NotFound(
             "no volume has this id",

@@ -27,7 +27,8 @@ ReplyT = TypeVar("ReplyT")
 class VolumeHostClient:
     """A client for the volume host's Unix socket.
 
-    While the volume host restarts, calls are retried until their timeout, and then raise Unavailable.
+    While the volume host restarts, calls are retried until their timeout, and then raise Unavailable. A `deadline` is
+    such a timeout, in seconds from now.
     """
 
     def __init__(self, socket: str) -> None:
@@ -53,6 +54,13 @@ class VolumeHostClient:
     async def attach(
         self, volume_id: int, epoch: int, read_only: bool, shared: bool = False, zone: str = ""
     ) -> host.Attachment:
+        """Expose a volume as a loop device on this node.
+
+        Args:
+            epoch: The number that the MDS gave this attachment, by which earlier ones are fenced.
+            shared: Whether other nodes may have the volume attached too.
+            zone: This node's zone, so that reads can stay in it.
+        """
         request = host.AttachRequest(
             volume_id=volume_id, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP, shared=shared, zone=zone
         )

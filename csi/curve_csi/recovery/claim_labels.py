@@ -92,6 +92,7 @@ class ClaimLabeler:
         namespace = self._cluster.mds.namespace
         request = mds.ListDirectoryRequest(path="/", recursive=True, limit=_PAGE_SIZE)
         while True:
+            # A long listing must not make the calling loop count as hung.
             note_progress()
             page = await namespace.ListDirectory(request, timeout=MDS_TIMEOUT)
             for volume in page.entries:

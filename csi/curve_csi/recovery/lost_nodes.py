@@ -2,7 +2,7 @@
 
 The MDS lists the node as the holder of its volumes until the last step, so any later check completes an interrupted
 recovery. All controller replicas run this concurrently, so that none has to wait for the lease of a leader that was on
-the lost node.
+the lost node. The `inventory` is that list: each node (`holder`) with the volumes and mounts that it has.
 
 To fence a node is to make the storage reject its writes, so that its pods can safely start elsewhere. The steps are:
 fence the volumes and file system mounts, taint the node, delete the pods, delete the VolumeAttachments, and release the

@@ -1,4 +1,8 @@
-"""Detach volumes at the MDS whose VolumeAttachment was force-deleted, so that the driver was never called."""
+"""Detach volumes at the MDS whose VolumeAttachment was force-deleted, so that the driver was never called.
+
+A *handle* is the CSI volume handle by which a PersistentVolume names its volume. The *inventory* is the MDS's list of
+nodes with their attached volumes. A volume's *epoch* is the number with which its earlier writers are fenced.
+"""
 
 from __future__ import annotations
 

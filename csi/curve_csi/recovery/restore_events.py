@@ -2,6 +2,9 @@
 
 In an *instant restore*, a volume is usable as soon as it has been created from a backup. Its data follows in the
 background.
+
+A volume's `restore.task` is the ID of the snapshotclone task that copies the data, and is empty once that is done.
+`restore.problem` says why the task is waiting.
 """
 
 from __future__ import annotations

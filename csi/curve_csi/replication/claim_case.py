@@ -44,7 +44,8 @@ class ClaimCase:
     """One name of a PVC in one round. The PVC itself need not exist.
 
     Attributes:
-        entry: The PVC's source, in `volume` or `shared`, and the PersistentVolume to which it is bound.
+        entry: The PVC's source and the PersistentVolume to which it is bound. The source is the CSI ID of a block
+            volume (`volume`), or the cluster and path of a quota directory (`shared`).
         last: Its entry in the previous round, if it had one.
     """
 

@@ -4,6 +4,9 @@ A shared PVC travels as backups of its directory. The primary lists these PVCs i
 text that the snapshotclone service passes to the standby. Each entry says which cluster has the directory
 (`shared.cluster`), and names the *final* backup (`shared.final`) if a demotion has made one after the pods had stopped.
 `entry.backup` is the backup from which this site would restore the PVC now.
+
+An entry (`ClaimStatus`) exists even if its PVC does not. Its `manifest` has the PVC's portable fields as JSON. Only a
+shared PVC has `shared`, and only a block PVC has `volume`, a CSI volume ID.
 """
 
 from __future__ import annotations
@@ -32,7 +35,8 @@ def encode_shared(claims: Sequence[ClaimStatus], final_backups: Mapping[str, str
     for each in claims:
         if each.shared:
             if each.state == "Bound" or is_served_here(each, cluster):
-                # Files may have changed here, so only the backup of the present demotion has them all.
+                # Pods can use the PVC here, or last used it here. Files may therefore have changed, and only the backup
+                # of the present demotion has them all.
                 final = final_backups.get(each.name, "")
             else:
                 # No file has changed here, so the newest backup that the other site has made is still final.

@@ -84,6 +84,7 @@ class Guard:
                 raise
             if source:
                 entry, is_drill = source
+                # `entry.manifest` describes the PVC at the primary.
                 if problem := claims.check_volume_mode(claim, entry.manifest):
                     raise _refusal(problem)
                 response = csi.CreateVolumeResponse(volume=await self._provide(request, entry, is_drill=is_drill))

@@ -104,8 +104,8 @@ def _entry_at_site(resource: CurveReplication, claim: PersistentVolumeClaim) -> 
 
 def _not_serving_error(resource: CurveReplication) -> FailedPrecondition:
     status = status_of(resource)
-    # A primary is not serving while its resource is new, although the service may have data for it, or during a
-    # demotion, which may still be refused. One that the other site has superseded has certainly lost the role.
+    # A primary is not serving while its resource is new, although the snapshotclone service may have data for it, or
+    # during a demotion, which may still be refused. One that the other site has superseded has certainly lost the role.
     if (status.role or resource.settings.initial_role) == "Primary" and status.phase != "Superseded":
         return RoleUndecided(
             f"the PVC waits until it is certain that this site is the primary of {resource.name}",

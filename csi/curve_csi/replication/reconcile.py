@@ -159,6 +159,7 @@ class Reconciler:
             if claim and not entry.bound_to:
                 # The guard never gives a marked PVC an empty volume, even if the CurveReplication is deleted.
                 await resources.mark_waiting(self._kube, claim)
+            # The *copy* is this site's volume for a replicated block PVC.
             copy = observed.copies.get(entry.name)
             volume = copy.persistent_volume if copy and entry.state == "Releasing" else None
             is_released = volume is not None and volume.status.phase == "Released"

@@ -3,6 +3,9 @@
 Such a *request* goes from New through Preparing (its preconditions are checked) and Applied (the snapshotclone service
 is changing the role) to Done or Failed. Each round of the controller takes one step, which `requests` decides, and
 stores the result in the status. `site` is the service's record of the replication.
+
+A *drill* makes test copies of the standby's PVCs in another namespace, and changes no role. `observed.find_directory`
+returns the quota directory of a shared PVC that can be backed up, and "" for any other PVC.
 """
 
 from __future__ import annotations

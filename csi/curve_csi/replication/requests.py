@@ -41,7 +41,8 @@ def describe_problems(claims: Sequence[ClaimStatus], *states: str) -> str:
 
 def has_expired(request: Request, site: pb.Replication, now: float) -> bool:
     """Return whether a requested promotion or demotion has been delayed for so long that it must no longer begin."""
-    # A drill changes no role. A demotion that has started its backups has begun, and they may take long.
+    # A drill changes no role. `backups` names the final backup of each shared PVC once a demotion has started them.
+    # The demotion has then begun, and they may take long.
     if request.action not in ROLES or request.backups:
         return False
     # The service may have accepted the change although its reply was lost. The request has then begun.

@@ -71,7 +71,8 @@ def _was_deleted_while_served(case: ClaimCase, copy: VolumeCopy | None) -> bool:
 def _assess_without_data(case: ClaimCase, claim: PersistentVolumeClaim | None) -> ClaimStatus | None:
     if claim and is_exempt(claim):
         return None
-    # An earlier copy exists, so the name stays listed. That is a problem only once a PVC asks for it.
+    # This site has kept (`retained`) the copy of a volume that left the replication, so the name stays listed. That is
+    # a problem only once a PVC asks for it.
     if path := case.observed.retained.get(case.entry.name):
         note = f"it has left the replication, and {path} is its last copy. For an empty volume, {OPT_OUT}"
         return case.with_state("Missing", note if claim else "")

@@ -1,4 +1,8 @@
-"""Create, find and delete CSI snapshots, each of which is either a local snapshot or a backup."""
+"""Create, find and delete CSI snapshots, each of which is either a local snapshot or a backup.
+
+A *local* snapshot is an ordinary one, stored in the cluster with its source. Both CSI drivers use this module.
+`Backups.shared` is true in the one for shared PVCs, and each refuses the volumes of the other.
+"""
 
 from __future__ import annotations
 

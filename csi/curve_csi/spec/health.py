@@ -33,7 +33,7 @@ class ClusterHealth:
 
     def __init__(self, status: mds.StatusReply) -> None:
         local_pools = {each.id: each.name for each in status.pools if is_local_pool(each.name)}
-        # Each problem is kept with the local pool that it concerns, or "", and the volumes that it lists.
+        # Each problem (*reason*) is kept with the local pool that it concerns, or "", and the volumes that it lists.
         self._reasons = [(each, local_pools.get(each.pool_id, ""), set(each.volume_ids)) for each in status.reasons]
 
     def condition_of(self, volume: mds.Volume) -> Condition:

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 Manifest = dict[str, Any]
-"""An object as plain JSON. It is for what Curve writes, or has to copy or compare as a whole."""
+"""An object as plain JSON, for what Curve writes, copies or compares whole. A `Record` has only the fields it reads."""
 
 MIRROR_POD: Final = "kubernetes.io/config.mirror"
 SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"

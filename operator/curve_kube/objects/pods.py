@@ -1,4 +1,7 @@
-"""Pods, with their containers and volumes."""
+"""Pods, with their containers and volumes.
+
+A field of the type `Present` keeps only whether it is set, and none of its contents.
+"""
 
 from __future__ import annotations
 

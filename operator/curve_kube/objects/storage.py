@@ -1,4 +1,7 @@
-"""PVCs, PersistentVolumes, their classes, drivers and attachments."""
+"""PVCs, PersistentVolumes, their classes, drivers and attachments.
+
+A field of the type `Present` records only that the object has this part, without its contents.
+"""
 
 from __future__ import annotations
 

@@ -57,7 +57,8 @@ def migrate_claims(
         size=format_quantity(parse_size(size)) if size else "",
         node=node,
         allow_unencrypted=allow_unencrypted,
-        # Going back must also work while Curve is not running.
+        # The pod that copies uses the image of the installed CSI controller.
+        # Going back must also work while Curve is not running, so it does not look that up.
         pod_spec=probe_pod.base_spec(kubectl, "", ()) if to_class else {},
     )
     drivers = restore.find_installed_drivers(kubectl)

@@ -1,6 +1,7 @@
-"""Copy a directory tree or a block device, make the copy durable, and verify it. This is the program of the pod.
+"""Copy a directory tree or a block device, make the copy durable, and verify it.
 
-It continues an earlier attempt on the same target. The last line of its output is the progress or the result.
+`kubectl curve migrate` runs this program in a pod that has the old and the new volume of a PVC. It continues an earlier
+attempt on the same target. The last line of its output is the progress or the result.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class _Progress:
 
 
 def _format_share(done: int, total: int) -> str:
-    # The command gives up when this text stays the same for long, so it must be precise enough for a huge volume.
+    # The kubectl plugin gives up when this text stays the same for long, so it must be precise even for a huge volume.
     return f"{format_size(done)} of {format_size(total)} ({done / max(total, 1):.2%})"
 
 

@@ -6,8 +6,8 @@ module `plan` chooses these steps.
 
 The pod that copies runs in Curve's namespace, so it reaches the source and the target through two temporary PVCs there.
 
-A `Request` is what the user has asked for. A `Migration` is the stored record of the work, and its `claim` is the
-original PVC as `summarize_claim` has returned it.
+A `Request` is what the user has asked for, and its `key` is a hash of the PVC's namespace and name. A `Migration` is
+the stored record of the work, and its `claim` is the original PVC as `summarize_claim` has returned it.
 """
 
 from __future__ import annotations

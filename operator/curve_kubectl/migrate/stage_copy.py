@@ -41,7 +41,7 @@ def plan_copy(
     # A pod may have started between the checks and the first update of the source.
     if users := checks.find_users(request, observed):
         return wait_for_deletion(users)
-    # An old volume needs no copy, and becomes the destination at once.
+    # `--back-to` names a volume that the PVC had earlier. It needs no copy, and becomes the destination at once.
     if migration.back_to:
         return _record_destination(observed, source, migration, migration.back_to, "Retain", "no pod uses the PVC")
     source_claim = observed.temporary_claims.get(migration.source_claim)

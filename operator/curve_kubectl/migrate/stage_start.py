@@ -5,6 +5,9 @@ annotation, and points its `claimRef` at a temporary PVC. The user's PVC thereby
 
 `observed.labelled` has the *old* volumes, which are the retained sources of earlier migrations. One is marked as
 *diverged* if a pod may have written to it after it was copied.
+
+A request has either `to_class`, the StorageClass to copy to, or `back_to`, the name of an old volume to return to.
+`release_volume` puts a UID that no PVC has into a volume's `claimRef`, so that none can bind to it.
 """
 
 from __future__ import annotations

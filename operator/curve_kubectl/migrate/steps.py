@@ -9,6 +9,8 @@ Most steps change the `claimRef` of a PersistentVolume, which Kubernetes interpr
 - With a PVC's name but no UID, the volume is *reserved*: it is Available, but only a PVC of that name can bind to it.
 - With the UID of an existing PVC, it belongs to that PVC.
 - With any other UID, it is *Released*. Nothing can bind to it, and its data survives only under the policy Retain.
+
+A `Request` is what the user has asked for. Its `key`, a hash of the PVC's namespace and name, labels the volumes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each model is one section of the spec. `api.crd` generates the CustomResourceDefinition from them, and the API server
 evaluates the rules. In a rule, `self` is the new value and `oldSelf` the stored one.
+
+`immutable` builds a CEL expression that forbids a change of the given fields. `opaque` is the schema of a field that is
+copied into pods unchecked.
 """
 
 from __future__ import annotations
@@ -347,6 +350,7 @@ class Pool(ApiModel):
     copysets: int | None = Field(
         default=None, ge=1, le=100000, description="Fixed total number of copysets. By default it grows with the disks"
     )
+    # The number of other chunkservers with which each should share a copyset.
     scatter_width: int | None = Field(default=None, ge=0, le=100)
 
     @property

@@ -54,6 +54,7 @@ class Capacity(ApiModel):
 
     total_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
     used_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
+    # The sum of the sizes of the volumes, whether or not they have been written.
     volume_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
     total: str = ""
     used: str = ""

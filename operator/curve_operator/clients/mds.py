@@ -168,6 +168,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 format_percent=item.format_percent,
                 missed_heartbeats=item.online != pb.ONLINE_STATE_ONLINE,
                 meta=item.kind == pb.POOL_KIND_META,
+                # PENDING is the state between the start of a drain and the retirement.
                 draining=item.admin == pb.ADMIN_STATE_PENDING,
                 copysets=item.copysets,
                 capacity=item.capacity,

@@ -2,6 +2,9 @@
 
 A chunkserver is the daemon that stores the data of block volumes on one disk. A pool is a group of such disks, and a
 slot is one disk with the daemon that should run on it. The module implements `base.Component`.
+
+`context.layout` has the desired `slots`, and the existing ones that are `removed` from the spec. A *local* pool holds
+the local volumes of one node. A *claim set* is a group of chunkservers whose disks are PVCs.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
         settings, nodes, observed.existing("chunkserver"), etcd, observed.recorded_in_status("chunkserver"), taken
     )
     layout = with_metaservers(layout, settings, observed)
+    # While this is set, no disk changes its zone.
     frozen = bool(settings.paused or settings.problems or layout.problems)
     slots: tuple[Slot, ...] = ()
     remaining_work = []
@@ -49,6 +50,7 @@ def place_daemons(settings: ClusterSettings, observed: ObservedCluster) -> Clust
         metaservers, meta_left = zone_spread.advance_spread(
             observed, metaservers, layout.meta_zones, pool, frozen=frozen
         )
+    # `spread` describes the remaining work of each pool that is still moving to real zones.
     return replace(
         layout, slots=slots, metaservers=metaservers, spread=tuple(filter(None, (*remaining_work, meta_left)))
     )

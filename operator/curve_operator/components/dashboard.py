@@ -58,7 +58,8 @@ def _service(settings: ClusterSettings) -> Manifest:
 
 def _workload(settings: ClusterSettings, desired: DashboardSettings) -> Manifest:
     arguments = [f"--namespace={settings.namespace}", f"--cluster={settings.name}"]
-    # `sources` are the pod's configuration and certificate. Only a dashboard with actions gets the administrator's.
+    # `sources` are the pod's configuration and certificate. Only a dashboard with *actions*, in which users can make
+    # changes, gets the administrator's.
     if desired.actions:
         arguments.append("--actions")
         sources = manifests.administrator_sources(settings, settings.client_config)

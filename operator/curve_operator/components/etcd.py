@@ -37,6 +37,7 @@ from curve_operator.planning.zone_spread import MOVING
 
 NAME = "etcd"
 WIPE_OPTION = "--etcd"
+"""The option of `curve-operator disk wipe` for this component's directories."""
 DEFAULT_IMAGE = "quay.io/coreos/etcd:v3.7.3"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 DEFAULT_QUOTA_BYTES = 8 << 30

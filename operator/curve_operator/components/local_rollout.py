@@ -59,6 +59,7 @@ def _plan_chunkserver(
     observed = context.observed
     # Only the actions of this plan are used, because the cluster must not wait for a local chunkserver that is down.
     separate_plan = Plan()
+    # `gate` says why no healthy daemon may be restarted now. An empty one permits it.
     plan_rollout(
         separate_plan,
         "local chunkserver",

@@ -39,7 +39,11 @@ class PoolSpec:
 def plan_pool(
     context: PlanContext, plan: Plan, slots: Sequence[Slot], desired: PoolSpec, *, component: str, mds_serves: bool
 ) -> ConditionUpdate:
-    """Plan the creation of a pool once enough daemons have registered, and return its condition."""
+    """Plan the creation of a pool once enough daemons have registered, and return its condition.
+
+    `component` is "chunkserver" or "metaserver". `mds_serves` is whether enough MDS pods are running.
+    `mds.known` is whether it has answered in this reconcile.
+    """
     mds = context.observed.mds
     pool = desired.pool
 

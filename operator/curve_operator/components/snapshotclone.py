@@ -4,6 +4,9 @@ The service makes backups and full copies of volumes. The module implements `bas
 
 The pods elect the active one through etcd, and call the MDS with an administrator's certificate. They start once the
 MDS serves, and are restarted with new settings only after the other daemons have been.
+
+In the settings, `location` is the backup target, or empty without one. The REST interface is served only with a
+`users_secret`.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ Review = TypeVar("Review", TokenReview, SubjectAccessReview)
 MAX_CONCURRENT_REVIEWS = 16
 """Anyone can cause reviews, so they get only some of the connections to the API server."""
 MAX_CONCURRENT_REVIEWS_PER_USER = 4
-"""A tenant needs a review for every namespace, and the reviews of others must not queue behind all of those."""
+"""A user without cluster-wide access needs a review for every namespace. Others must not queue behind all of those."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,8 @@
-"""Collect the state that the dashboard shows from Kubernetes, the MDS and the daemons' metrics."""
+"""Collect the state that the dashboard shows from Kubernetes, the MDS and the daemons' metrics.
+
+A *target* is a daemon's metrics endpoint, and a *scrape* is one reading of it. `records` are the Kubernetes objects in
+the form that the diagnosis uses. Their `databases` are those that Curve's Helm charts have installed.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from curve_storage.system import mirrored_file
 
 STORE = "store"
-"""The name of the chunkserver's data directory on a disk. It is next to the ownership marker file."""
+"""The name of the chunkserver's data directory on a disk, next to the file that names the disk's CurveCluster."""
 IDENTITY = "identity"
 LOCK = "lock"
 

@@ -9,6 +9,8 @@ An administrator can replace all members with one of two annotations:
   stores the hash of the applied annotation as `told`.
 - `recreate-etcd` has a token that confirms, after a loss of the quorum, that etcd is to start empty. The member list
   stores the last token that was used as `origin`.
+
+A status with `pool_created` or a cluster ID shows that an MDS has served, and so that etcd has run.
 """
 
 from __future__ import annotations

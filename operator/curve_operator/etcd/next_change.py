@@ -8,7 +8,8 @@ The choice is derived from the current state every time, so the operator can be 
 4. Add, remove or move members as the spec asks. This also adds the replacement of a lost member.
 5. Defragment a member.
 
-A member *responds* if it is in `observed.etcd.statuses`.
+A member *responds* if it is in `observed.etcd.statuses`. It is *lost* if it must be replaced, for example because
+it has been down (`down_since`) beyond its deadline.
 """
 
 from __future__ import annotations

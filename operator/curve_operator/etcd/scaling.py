@@ -46,6 +46,7 @@ def _remove_surplus(context: EtcdContext, membership: MemberList) -> NextChange:
     voters = membership.voters
 
     def rank(member: Member) -> tuple[object, ...]:
+        # The cost counts members outside the desired nodes, then those that share a node, then a zone.
         rest = context.placement.cost([each.node for each in voters if each is not member])
         return rest if context.uses_host_paths else (), -voters.index(member)
 

@@ -122,7 +122,7 @@ class AdvanceReplacement:
 
 @dataclass(frozen=True)
 class RenameSecrets:
-    """Copy the cluster's Secrets to names with a new random suffix, which begins the phase Renaming."""
+    """Copy the cluster's Secrets to names with a new random suffix, which no intruder can be watching after a leak."""
 
     reason: str
 
@@ -137,7 +137,11 @@ class CopySecrets:
 
 @dataclass(frozen=True)
 class CreatePool:
-    """Create a pool in the MDS: for metaservers if `meta` is set, otherwise for chunkservers."""
+    """Create a pool in the MDS: for metaservers if `meta` is set, otherwise for chunkservers.
+
+    `zones` is how many zones each copyset must span. A disk's *scatter width* is the number of others with which it
+    shares a copyset.
+    """
 
     name: str
     replicas: int

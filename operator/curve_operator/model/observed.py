@@ -116,6 +116,7 @@ class MdsView:
 
     Attributes:
         error: Why the status is unknown. Empty if it is known.
+        reasons: The problems that explain `health`.
         level: The cluster's feature level.
         retired: The IDs of retired daemons, which `chunkservers` omits.
         lost: Whether etcd is empty although disks with data are trying to register.

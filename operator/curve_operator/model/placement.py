@@ -135,6 +135,7 @@ class ClusterLayout:
         removed: Existing chunkservers that are no longer in the spec.
         etcd_nodes: The nodes of the initial etcd members.
         missing_nodes: Nodes that the spec lists but that do not exist.
+        notes: Informational messages for the cluster's status.
         own_zones: For each block pool, the real zone of each of its nodes, if it has enough nodes. Disks in simulated
             zones are moved there.
         meta_zones: The same for metaserver nodes.

@@ -1,7 +1,8 @@
 """The state of a replacement of a cluster's credentials, which a change of `spec.credentials` requests.
 
-The Secrets of the two CAs and of the token keyring each record their progress in an annotation. It is written together
-with the keys, so the operator can stop at any point, and does not depend on the resource's status.
+The Secrets of the cluster's CA, of etcd's CA and of the token keyring each record their progress in an annotation. It
+is written together with the keys, so the operator can stop at any point, and does not depend on the resource's
+status.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class DiskRequest:
 
     Attributes:
         path: The path on the node, or the name of the PVC.
-        size: The space to preallocate. If it is empty and `percent` is 0, the daemon chooses.
+        size, percent: The space to preallocate, as a quantity or a share of the disk. With neither, the daemon chooses.
         claim: The spec of the PVC, or None for a device or directory.
     """
 
@@ -105,6 +105,8 @@ class StorageSettings:
         node_selector: The labels of the nodes that get `disks`, or None if only the nodes in `requests` are used.
         pools: The block pools by name. The default pool is always present, and comes first.
         enabled: False for a cluster without block storage.
+        wipe_devices: Whether devices that hold other data are formatted instead of refused.
+        claim_sets: Groups of chunkservers that store their data on PVCs, and so can move between nodes.
     """
 
     node_selector: dict[str, str] | None
@@ -157,6 +159,9 @@ class SnapshotCloneSettings:
         location: The URL of the backup target.
         credentials_secret: The Secret with the S3 credentials for the backup target.
         keys_secret: The Secret with the keyring that encrypts data and backups.
+        metadata: The settings of the metadata backups.
+        allow_plain_backups: Whether backups that are not encrypted are accepted.
+        bytes_per_second: The limit on the data that all tasks together transfer.
         users_secret: The Secret with the users of the REST API, which is served only if this is set.
         account: The ServiceAccount of its pods.
     """

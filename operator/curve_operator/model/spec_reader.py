@@ -11,6 +11,7 @@ import yaml
 from curve_operator.api.cluster_spec import ClusterSpec, Daemon
 
 DEFAULT_DATA_DIR = "/var/lib/curve"
+# Directories that must not hold Curve's data. They have no trailing slash, so "" is the root.
 SYSTEM_DIRECTORIES = ("", "/etc", "/usr", "/var", "/proc", "/sys", "/dev", "/root", "/home")
 
 _SECTION = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*$")

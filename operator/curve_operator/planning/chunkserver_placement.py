@@ -3,7 +3,8 @@
 This is the first step in computing a cluster's layout, which every reconcile does anew. It performs no I/O. A *slot* is
 one disk with the chunkserver that should run on it. There are three kinds of disks:
 
-- A device or directory of a storage node, in a replicated pool. `PoolZones` chooses its zone.
+- A device or directory of a storage node, in a replicated pool. `PoolZones` chooses its zone: the *real* zone of the
+  node, or a simulated one if the pool has too few nodes.
 - The same in a *local* pool. The local disks of each node form a pool of their own, which has one replica.
 - A PVC of a *claim set*, which is an entry of the spec that asks for a number of chunkservers on PVCs.
 
@@ -160,6 +161,7 @@ def claim_slots(
     """
     slots = []
     for claim_set in claim_sets:
+        # The defaults are for metaservers. `percent` is the part of the disk to preallocate as chunk files.
         percent = 0
         pool = names.META_POOL
         if isinstance(claim_set, ChunkserverClaimSet):

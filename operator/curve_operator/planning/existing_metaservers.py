@@ -36,6 +36,7 @@ def list_existing(observed: ObservedCluster) -> list[Slot]:
 
     def rank(slot: Slot) -> _Rank:
         if workload := observed.get(StatefulSet, slot.name):
+            # The operator sets this annotation when it drains a daemon.
             is_leaving = bool(workload.metadata.annotations.get(names.ANNOTATION_DRAINED))
             created = workload.metadata.creation_timestamp
         else:

@@ -28,6 +28,7 @@ _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _PLAIN_WORD = re.compile(r"[A-Za-z0-9/][A-Za-z0-9_./-]*")
 
 OWNER_FILE = "owner.json"
+"""The file that tells `disk_setup` to which cluster a disk belongs."""
 _AS_ROOT: Manifest = {"runAsUser": 0, "runAsGroup": 0}
 DEVICE_SECURITY_CONTEXT: Manifest = {**_AS_ROOT, "privileged": True}
 """The securityContext of a container that mounts or wipes a device."""

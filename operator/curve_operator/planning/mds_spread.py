@@ -1,6 +1,8 @@
 """Move MDS pods apart when they share a node while another node has none.
 
 The scheduler prefers separate nodes for them, but never moves a running pod.
+
+A *free* node could run an MDS pod and has none. `may_act` is false while the MDS or etcd has other changes to finish.
 """
 
 from __future__ import annotations

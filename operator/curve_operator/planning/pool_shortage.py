@@ -36,7 +36,7 @@ def find_shortage(
     """Return why the remaining disks cannot hold a pool, or "" if they can.
 
     Args:
-        desired: The pool as the spec asks for it, or None if it was removed.
+        desired: The pool as the spec asks for it, or None if it was removed. Each copyset must span `desired.zones`.
         nodes_now: The number of nodes on which the pool has disks before the removal.
     """
     if desired is None:

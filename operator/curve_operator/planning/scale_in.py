@@ -136,6 +136,7 @@ class _ScaleInPlanner:
         if not view.draining and (blocker := self._blockers.find(item, view) or self._check_grace_period(item)):
             self._plan.removal_messages[item.name] = f"kept running: {blocker}"
             return False
+        # A pool is obsolete if it is empty and no longer in the spec.
         if item.is_local and self._blockers.is_obsolete(item.pool):
             self._delete_local_pool(item)
             return True
@@ -154,6 +155,7 @@ class _ScaleInPlanner:
 
     def _check_grace_period(self, item: ExistingDaemon) -> str:
         """Return a message while the disk is in its grace period, and "" afterwards."""
+        # The operator itself is replacing these daemons, so there is no mistake in the spec to revert.
         if item.name in self._disks.drain_immediately:
             return ""
         entry = self._status_entries.get(item.name)

@@ -1,4 +1,4 @@
-"""Watch the objects that clusters and file systems own, and wake the worker of the owner when one changes.
+"""Watch the objects that clusters and file systems own, and have the owner reconciled when one changes.
 
 These watches do not use kopf, which reads a list in one response. Any tenant of a watched namespace can give large
 objects the operator's labels.

@@ -6,6 +6,9 @@ themselves, and `owned_watches` the objects that they own. Only the first can st
 
 Several installations of the operator may see the same resource. `Ownership` lets only the one whose `operator_id` is
 annotated on the resource reconcile it.
+
+The leader also signs the certificate requests of CSI pods (`node_certificates`), and expires the snapshots that no
+schedule manages any more (`sweeps`).
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ def show_protection(state: ClusterState, is_wanted: Callable[[str], bool], subje
 def show_top(collect: Callable[[], ClusterState], view: str, seconds: float, output: Format) -> None:
     """Print the I/O rates for `curve top` once, or keep refreshing them as a table in a terminal.
 
-    Raises Unavailable if there are no metrics.
+    `view` selects the rows: PVCs, disks, nodes or mounts. Raises Unavailable if there are no metrics.
     """
     measurements = _measure_repeatedly(collect, seconds)
     if output is Format.TABLE and sys.stdout.isatty():

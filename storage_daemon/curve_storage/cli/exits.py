@@ -43,7 +43,7 @@ def report(error: CurveError) -> None:
 
 
 def _report_crash(error: Exception) -> None:
-    """Print a traceback. Python would print the messages of its exceptions without escaping them."""
+    """Print a traceback. Unlike Python, `say` escapes the control characters in the messages of exceptions."""
     for part in traceback.format_exception(error):
         is_frame = part.startswith("  File ")
         say(*(part.splitlines() if is_frame else [part.strip("\n")]), err=True)

@@ -1,4 +1,7 @@
-"""Find the pool, chunkserver or mount that a command line argument identifies by its ID or by a name."""
+"""Find the pool, chunkserver or mount that a command line argument identifies by its ID or by a name.
+
+A `ChunkServer` message also describes a metaserver. Its `admin` is the state that an administrator has given it.
+"""
 
 from __future__ import annotations
 

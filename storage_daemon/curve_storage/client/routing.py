@@ -6,6 +6,8 @@ periodically refreshes the member list. While the MDS is unavailable, the cached
 
 A server is *avoided* for a few seconds after it has timed out or refused a connection (see `peer_health`). Each open
 volume or mount has its own `ChannelPool`, whose connections carry its token, so callers pass the pool to query through.
+
+`group` is a copyset's Raft group ID, which combines the ID of its storage pool with its number there.
 """
 
 from __future__ import annotations

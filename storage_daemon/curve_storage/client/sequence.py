@@ -1,4 +1,4 @@
-"""Assign sequence numbers to a writer's mutations, so that a copyset can detect retries.
+"""Number a volume writer's mutations (requests that change data), so that a copyset can detect retries.
 
 A copyset's replicated state records which of the current writer's numbers it has applied. The client reuses a
 mutation's number for every retry. It also sends the lowest number that is still pending (the low-water mark), so that

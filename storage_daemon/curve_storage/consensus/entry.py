@@ -1,6 +1,8 @@
 """Raft log entries, the hard state, and the binary encoding of memberships.
 
 An encoded membership is the header of a CONFIG entry. It also appears in WAL state records and in Raft snapshots.
+
+A membership's `epoch` grows with every completed change. `outgoing` has the old voters during joint consensus.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The entries of the activity page, which are the differences between consecutive collections."""
+"""The entries of the activity page, which say what has changed each time the dashboard reads the cluster's state."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from curve_storage.diagnosis.report import INFO, WARNING, Finding
 class Entry:
     """An entry in the dashboard's list of recent activity.
 
-    `tone` is a severity or "good". Tenants see only entries with their `namespace`.
+    `tone` is a severity or "good". Users who are limited to some namespaces see only entries with such a `namespace`.
     """
 
     time: float

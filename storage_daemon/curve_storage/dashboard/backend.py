@@ -63,6 +63,7 @@ class ActionKind(StrEnum):
     RESTORE = "restore"
     """Create the claim `name` next to a claim, from its `RestorePoint` with the reference `source`."""
     DRAIN = "drain"
+    """Move all replicas off a disk."""
     CANCEL_DRAIN = "cancel-drain"
     BACK_UP_METADATA = "back-up-metadata"
     RECOVER = "recover"

@@ -7,7 +7,8 @@ both with the worst first. `view.rates` has the load between the last two collec
 until there are two. A `needs_cluster` page is refused to tenants.
 
 A *claim* is a PVC, or a volume without one. Both are described by a `Volume`, whose `path` is empty while the PVC is
-unbound, and whose `id` is 0 unless it is a block volume.
+unbound, and whose `id` is 0 unless it is a block volume. On the page "Protection", its *verdict* says whether it is
+unprotected, at risk or protected, or that this is unknown.
 """
 
 from __future__ import annotations

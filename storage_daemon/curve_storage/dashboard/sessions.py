@@ -1,4 +1,8 @@
-"""Sessions, CSRF tokens and the short-lived cache of who a token belongs to and what they may see."""
+"""Sessions, CSRF tokens and the short-lived cache of who a token belongs to and what they may see.
+
+A *token* is a user's bearer token, which `Access` verifies. A *tenant* is one user, or all service accounts of one
+namespace.
+"""
 
 from __future__ import annotations
 

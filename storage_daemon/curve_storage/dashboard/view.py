@@ -36,6 +36,7 @@ class View:
     """The part of the cluster's data that one user may see, from which all pages are rendered.
 
     `causes` are the `findings` grouped by root cause. `cluster` is None for a tenant, who sees only some namespaces.
+    While the cluster does not answer, `state` keeps the last known lists (`Monitor.shown`), and `outage` says why.
     """
 
     state: ClusterState

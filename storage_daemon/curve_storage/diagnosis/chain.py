@@ -43,6 +43,7 @@ def list_links(state: ClusterState, volume: Volume) -> Iterator[Link]:
     yield link("metadata service", "a leader answers", needs=("status",))
     listing = "volumes" if volume.kind == BLOCK else "filesystems"
     yield link("volume", _describe_volume(volume), needs=(listing,), is_known=bool(volume.path))
+    # `other_holder` describes a writer that is not a node, such as "replication shop".
     users = format_names(volume.nodes) or volume.other_holder or "not in use"
     yield link("attachment", users, needs=("attachments", listing))
     if volume.nodes:

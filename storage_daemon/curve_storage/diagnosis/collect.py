@@ -1,4 +1,9 @@
-"""Read the state of a cluster from the MDS and from the daemons' metrics. A viewer's certificate is sufficient."""
+"""Read the state of a cluster from the MDS and from the daemons' metrics. A viewer's certificate is sufficient.
+
+A *target* is a daemon's metrics endpoint, and a *scrape* is one reading of it. A *replica set* combines the copysets of
+a pool that have the same disks and state. A *standby copy* is the replication of one volume to a standby site. The MDS
+calls its replica moves and leader transfers `operators`.
+"""
 
 from __future__ import annotations
 

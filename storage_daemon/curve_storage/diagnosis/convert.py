@@ -1,4 +1,4 @@
-"""Convert protobuf messages to the records of `model`."""
+"""Convert the replies of the daemons to the records of `model`, from which findings and the dashboard are derived."""
 
 from __future__ import annotations
 
@@ -81,6 +81,7 @@ def disk(item: pb.ChunkServer) -> model.Disk:
 
 
 def replica_set(item: pb.ReplicaSet) -> model.ReplicaSet:
+    """Convert a *replica set*: the copysets of a pool that are on the same disks and in the same state."""
     return model.ReplicaSet(
         pool=item.pool_id,
         disks=tuple(item.members),
@@ -92,6 +93,11 @@ def replica_set(item: pb.ReplicaSet) -> model.ReplicaSet:
 
 
 def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
+    """Convert a block volume.
+
+    `held` is the space that only its snapshots need, `holder` who may write to it, `placement` a bitmap of its replica
+    sets, and `store` the object store that lives on it, if any. `shared` means that several nodes can attach it.
+    """
     namespace, claim, persistent_volume = claim_of(item.labels)
     return model.Volume(
         path=item.original_path or item.path,
@@ -182,5 +188,6 @@ def standby_copies(item: replications_pb2.Replication) -> list[model.StandbyCopy
 
 
 def move(item: pb.OperatorInfo) -> model.Move:
+    """Convert a running change of a copyset's replicas or leader. It is unrelated to the Kubernetes operator."""
     copyset = f"{item.pool_id}/{item.copyset_id}"
     return model.Move(copyset=copyset, scheduler=item.scheduler, step=item.step, started=item.started_ms / 1000)

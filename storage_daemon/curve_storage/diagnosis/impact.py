@@ -3,6 +3,9 @@
 The prediction has two parts: which claims would lose their quorum or a replica, and whether the other disks could take
 the lost replicas. Both use *replica sets*, each of which stands for a number of `copysets` that have the same `disks`,
 of which the same ones are `healthy`, and that must span a given number of `zones`.
+
+`state.unknown` names the fields of the state that could not be read, each with the reason. `state.volumes_on` returns
+the names of the claims with data in a replica set that passes the given test.
 """
 
 from __future__ import annotations

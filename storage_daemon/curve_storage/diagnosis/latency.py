@@ -6,6 +6,9 @@ Requests are not traced. The layers below the node are estimated from the means 
 Several calculations use the fact that the seconds spent in a stage per second equal the average number of requests in
 it (Little's law). Dividing that by the requests per second gives the seconds per request. For example, if 2 requests
 are waiting for the I/O limit on average (`throttled`) at 100 IOPS, each request waits for 20 ms.
+
+`before` and `state` are two observations of the cluster, and `rates` has the load of each claim and disk between them.
+`changes` yields the increase per second of a metric's counters.
 """
 
 from __future__ import annotations

@@ -317,6 +317,7 @@ def _assess_verification(backups: Sequence[Backup]) -> Latest:
 def _assess_replication(copy: StandbyCopy | None) -> tuple[Latest, _Problem | None]:
     if copy is None:
         return _NONE, None
+    # `taken` is the instant whose data the standby has, and `interval` the seconds between two copies.
     time = copy.taken or None
     if copy.is_failing:
         return Latest("warning", time, "failing"), _Problem("its replication is failing", error=copy.error)

@@ -190,7 +190,10 @@ def _format_operations(load: Load) -> str:
 
 
 def render_top(rates: Rates, view: str) -> RenderableType:
-    """Render the table of `curve top` for PVCs, disks, nodes or mounts, with the busiest row first."""
+    """Render the table of `curve top` for PVCs, disks, nodes or mounts, with the busiest row first.
+
+    QUEUE is the average number of requests in progress, and SYNC the mean time to sync the write-ahead log.
+    """
     loads = select_loads(rates, view)
     if not loads:
         return Text(f"No {'PVCs' if view == View.PVCS else view} have reported metrics.")

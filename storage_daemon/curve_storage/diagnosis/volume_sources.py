@@ -23,6 +23,7 @@ from curve_storage.diagnosis.samples import Series
 
 def list_block_volumes(state: ClusterState) -> Iterable[Volume]:
     """Return the MDS's block volumes, or else those that the volume hosts report as attached."""
+    # `unknown` names the parts of the state that could not be read.
     if "volumes" not in state.unknown:
         return [replace(volume) for volume in state.volumes if volume.id]
     found: dict[int, Volume] = {}
@@ -91,6 +92,7 @@ def _add_directory(by_path: dict[str, Volume], series: Series) -> Volume | None:
         return None
     # The directory starts as a copy of its file system, and so has the same nodes and placement.
     directory = _with_claim(replace(root, path=directory_path(series.labels)), series.labels)
+    # Allocated bytes are stored for its current contents, and held bytes only for its snapshots.
     if (allocated := series.values.get("curve_fs_claim_allocated_bytes")) is not None:
         directory.allocated = int(allocated)
         directory.held = int(series.values.get("curve_fs_claim_held_bytes", 0))

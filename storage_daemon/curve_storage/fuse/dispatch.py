@@ -1,6 +1,7 @@
 """Handlers for FUSE requests other than READ and WRITE.
 
-Each handler decodes the request, calls the `Operations` method and returns the encoded body of the reply.
+`fuse.session` looks them up in HANDLERS. Each decodes the request, calls the `Operations` method that implements it,
+and returns the encoded body of the reply. The formats in `abi` are the structs of <linux/fuse.h>.
 """
 
 from __future__ import annotations

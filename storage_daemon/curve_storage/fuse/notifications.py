@@ -1,6 +1,7 @@
 """Tell the kernel that something in its caches of a FUSE mount is outdated.
 
-Each function takes the mount's descriptor of /dev/fuse, and raises OSError on failure.
+Each function takes the mount's descriptor of /dev/fuse, and raises OSError on failure. "Another thread" means one other
+than the thread that answers the kernel's requests.
 """
 
 from __future__ import annotations

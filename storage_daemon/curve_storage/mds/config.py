@@ -15,8 +15,8 @@ from curve_storage.wire.token import MAX_LIFETIME_SECONDS
 class HeartbeatConfig(ConfigModel):
     """Timeouts for chunkserver heartbeats, in seconds.
 
-    A chunkserver without heartbeats is unstable after `unhealthy_after`, and its replicas are rebuilt elsewhere after
-    `offline_after`. A new leader waits for `grace` before it reports any chunkserver as missing.
+    A chunkserver without heartbeats gets no new replicas or leaders after `unhealthy_after`, and its replicas are
+    rebuilt elsewhere after `offline_after`. A new leader waits for `grace` before it reports any as missing.
     """
 
     unhealthy_after: float = Field(default=5.0, gt=0)
@@ -133,7 +133,7 @@ class MdsConfig(ConfigModel):
     pool_wait: float = Field(
         default=10.0, ge=0, description="Seconds that pool creation waits for the new copysets to elect leaders"
     )
-    # How long an operation waits for a volume's copysets, such as an attach for them to store the new epoch.
+    # How long an operation waits for a volume's copysets, such as an attach for them to fence the old writer.
     fence_timeout: float = Field(default=8.0, gt=0)
     schedulers: SchedulersConfig = SchedulersConfig()
     log_level: Literal["debug", "info", "warning", "error"] = "info"

@@ -45,7 +45,7 @@ class MdsContext:
     signer: Signer
     rng: random.Random
     master_keys: MasterKeys = field(default_factory=MasterKeys)
-    # One lock per volume or directory ID. It is held for every change of that entry.
+    # One lock per *entry*, which is a volume or a directory of volumes, by ID. It is held for every change of that.
     locks: KeyedLocks = field(default_factory=KeyedLocks)
     # Protects changes of chunkserver, pool and copyset records.
     topology_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -109,6 +109,8 @@ class MdsContext:
 
     def next_version(self, previous: int) -> int:
         """Return a successor of `previous` for a number that must never repeat, such as the version of a cut or a key.
+
+        A *cut* is the command that tells a copyset which snapshots a volume has.
 
         The result is at least the wall time in seconds, so that values issued just before a loss of metadata are not
         issued again. A clock that is decades ahead is ignored, because these values have only 32 bits.

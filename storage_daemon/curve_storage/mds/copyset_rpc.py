@@ -1,7 +1,8 @@
 """Send requests from the MDS, such as FENCE and DELETE_VOLUME, to the leaders of copysets.
 
 Each request finds the copyset's leader and is retried until its deadline. Requests to different copysets run
-concurrently.
+concurrently. A `CopysetKey` is (pool ID, copyset ID), and `meta` is a request's encoded arguments. A volume's *epoch*
+rises each time it is attached to another node.
 """
 
 from __future__ import annotations
@@ -116,7 +117,8 @@ class CopysetCaller:
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
         """Do what `send_epoch` does, and wait until the read leases of the volume's earlier writers have expired.
 
-        Until then, such a writer can still read from a follower.
+        Until then, such a writer can still read from a follower. This *read lease* is a short permission from the
+        copyset's leader, and is unrelated to the leases of file systems.
         """
         if lease_seconds := await self.send_epoch(volume, epoch, copysets, timeout):
             await asyncio.sleep(lease_seconds)

@@ -97,6 +97,7 @@ class FeatureLevelManager:
         pending = self.pending_level()
         if pending is None:
             return ""
+        # A lost local disk cannot be upgraded. If there is one, `suggest_abandoning` tells how to give up its pool.
         if pending.behind:
             return f"{join_truncated(pending.behind)} must be upgraded first{self._context.suggest_abandoning()}"
         now = "To raise it now: curve feature-level raise"

@@ -6,6 +6,9 @@ The remedy is that of the diagnosis catalog, unless it depends on the object or 
 The checks of the cluster as a whole are here. Those of disks, copysets and local pools are in `health_checks`.
 
 A *local pool* holds the local volumes, which have one replica. A *survey* is the result of examining all copysets.
+
+A `critical` reason makes the cluster unavailable, and any other makes it degraded. A RETIRED chunkserver has been taken
+out of service.
 """
 
 from __future__ import annotations

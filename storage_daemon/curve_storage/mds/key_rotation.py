@@ -1,5 +1,7 @@
 """Wrap all data keys again when another master key becomes active. No data and no client is involved.
 
+A *data key* encrypts one volume or file system. It is stored *wrapped*: encrypted with a master key of the keyring.
+
 A restore of the metadata may have only one copyset's copy of a volume's key, so the old master key is needed until all
 copies are replaced. Each step can be repeated by the next leader:
 
@@ -116,6 +118,7 @@ class KeyRotation:
         records: defaultdict[CopysetKey, dict[int, bytes]] = defaultdict(dict)
         unfinished: set[int] = set()
         async for entry in cooperatively(entries, per_step=5):
+            # These are all copysets with a segment of the volume or of one of its snapshots.
             copysets = tables.copysets_with_layers(entry.id)
             record = key_records.encode(entry)
             # Send nothing for a volume while one of its copysets is down. It could not finish, so every run would

@@ -144,7 +144,9 @@ class LeaderTerm:
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
         self.broken_volumes = BrokenVolumes(self.context)
         self.allocations = ChunkAllocations(caller)
+        # *Facts* are copies of each volume's records in the copysets, from which a restore rebuilds the metadata.
         self.facts = facts.FactRecorder(self.context, self.pools, caller)
+        # A *cut* tells the copysets a volume's snapshot number and the list of its snapshots.
         cuts = Cuts(self.context, caller, self.facts)
         self.segments = Segments(
             self.context,
@@ -158,6 +160,7 @@ class LeaderTerm:
             self.facts,
         )
         self.instant_restores = InstantRestores(self.context, self.segments)
+        # A *flush* asks the node that writes to a volume to write back its cache.
         self.flushes = Flushes(self.context.rng)
         self.meter = usage.SpaceMeter(self.context, self.pools, self.space, caller)
         limits = SnapshotLimits(self.context, self.space, self.meter)
@@ -167,6 +170,7 @@ class LeaderTerm:
             self.context, self.pools, self.space, self.namespace, self.facts, self.snapshots, pending_clones
         )
         self.rollbacks = Rollbacks(self.context, self.namespace, self.sessions, self.snapshots, pending_clones)
+        # *Flattening* copies shared data into a clone. *Retirement* discards segments that a volume no longer uses.
         self.flattening = Flattening(self.context, caller, self.namespace)
         retirement = SegmentRetirement(self.context, caller, self.facts)
         self.snapshot_cleaner = cleaner.SnapshotCleaner(
@@ -302,6 +306,7 @@ class LeaderTerm:
         A small part of that time still counts towards the timeouts, so that they expire even if the overload never
         ends. Unlike `resume`, this does not postpone steps that merely wait for some time.
         """
+        # Only 1 / MAX_STRETCH of the time counts, so a timeout lasts at most MAX_STRETCH times as long.
         excused = seconds - seconds / MAX_STRETCH
         self.context.monitor.excuse_silence(excused, self.context.clock.monotonic())
         self.sessions.extend_deadlines(excused)

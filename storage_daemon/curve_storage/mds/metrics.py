@@ -5,7 +5,8 @@ can be slow, so a scrape does that in steps (`prepare_samples`), whereas `sample
 
 A clone *shares* the data of the snapshots in its `sources`, until *flattening* has copied that data into it. A *hidden*
 snapshot exists only for such clones. A volume is *charged* the space that counts against its pool (`view.ledger`), and
-its *facts* are the copy of its records that copysets keep for a restore of the metadata.
+its *facts* are the copy of its records that copysets keep for a restore of the metadata. An *unstable* server has
+missed heartbeats, but not for long enough to count as offline.
 """
 
 from __future__ import annotations

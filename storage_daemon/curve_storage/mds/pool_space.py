@@ -43,6 +43,7 @@ class PoolSpace:
 
     def pool_used(self, pool: PoolRecord) -> int:
         """Return the used bytes of the pool's disks, after replication."""
+        # `disk_usage` returns (capacity, used).
         return (
             sum(self._context.disk_usage(member)[1] for member in self._context.members_of_pool(pool)) // pool.replicas
         )
@@ -54,6 +55,7 @@ class PoolSpace:
         lost: list[capacity.Disk] = []
         for member in self._context.members_of_pool(pool):
             record = self._context.tables.chunkservers.get(member)
+            # A retired chunkserver has been taken out of the cluster, although its record remains.
             if record is None or record.admin == RETIRED:
                 continue
             is_lost = not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE

@@ -6,6 +6,9 @@ leader. The events call it an "operator", which is unrelated to the Kubernetes o
 
 A run has three phases, the most urgent first, because a copyset can have only one operation at a time: repair the
 *suspect* copysets, which may have a problem, then balance the replicas, and then balance the leaders.
+
+A RETIRED chunkserver has been taken out of service. A `Place` identifies a pool. The monitor is `in_grace` while a new
+MDS leader still waits for the chunkservers' reports.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class ObjectServerHolder(msgspec.Struct, frozen=True, tag_field="kind", tag="obj
 
 
 class ReplicationHolder(msgspec.Struct, frozen=True, tag_field="kind", tag="replication"):
-    """A replication, which writes the other site's changes to a standby volume. See `standby`.
+    """A replication, which writes the other site's changes to a volume of the standby site.
 
     Attributes:
         content: What the volume contains. It is part of the holder, so that changing it fences earlier writes.

@@ -38,8 +38,8 @@ class AtPoint(msgspec.Struct, frozen=True, tag_field="kind", tag="at_point"):
 class Receiving(msgspec.Struct, frozen=True, tag_field="kind", tag="receiving"):
     """The volume is receiving an offer, which is a recovery point that the other site has uploaded.
 
-    It contains the offer's base, with all changes before `offset` and possibly some later ones. During a full copy,
-    anything may follow the offset.
+    An offer lists the changes since an earlier point. The volume contains that point, with all changes before the byte
+    `offset` and possibly some later ones. During a full copy, anything may follow the offset.
 
     Attributes:
         offer: The ID of the offer.

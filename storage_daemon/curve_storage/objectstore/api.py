@@ -15,9 +15,12 @@ from curve_storage.units import MiB
 MARKER_NAME: Final = "filesystem"
 """The name of the marker object that identifies the file system. A store without it is not the right store."""
 OBJECT_NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
-"""The form of the names of a file system's other objects. The first part is the session that wrote them."""
+"""The form of the names of a file system's other objects. The first part is the ID of the writing session."""
 RELEASED_SUFFIX: Final = "/released"
-"""The name suffix of an object that marks a mount as released. An object server refuses that mount's token."""
+"""The name suffix of an object that marks a mount as *released*: ended from outside, as when its node is lost.
+
+An object server refuses that mount's token.
+"""
 VOLUME_LABEL: Final = "object-store"
 """The label of a block volume on which object servers keep their objects."""
 _MIN_VIEW_BYTES: Final = MiB

@@ -69,6 +69,7 @@ class PlaygroundOptions:
 
     Attributes:
         local_pools: A new playground gets one more chunkserver for each of these names, such as "local@playground".
+        log_size: The maximum size of each server's write-ahead log, in bytes.
         sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
             The commands set it to save space. Tests and benchmarks do not, so that they run as production does.
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.

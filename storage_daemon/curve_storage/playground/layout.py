@@ -161,6 +161,7 @@ class PlaygroundLayout:
         self.host_socket = self.host_root / "host.sock"
         self.objects = directory / "objects"
         self.rest_users = directory / "config" / "rest-users"
+        # The keys that sign tokens. Those that encrypt data are in `state.encryption_keys`.
         self.keyring = directory / "keyring.json"
 
     def address(self, port: str) -> str:
@@ -338,7 +339,7 @@ class PlaygroundLayout:
             "node": NODE,
             "client": str(self.directory / "config" / "client.yaml"),
             "http": self.address("volumehost.http"),
-            # No kubelet watches a playground's disk, so the caches also work on one that is fairly full.
+            # No kubelet watches a playground's disk, so the caches need to leave only a tenth of it free.
             "file_cache": {"free": 0.1, **self.state.file_cache},
         }
 

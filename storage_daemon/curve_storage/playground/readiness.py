@@ -113,6 +113,7 @@ class StartupWaiter:
             known = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
             reported = {one.address for one in known.chunkservers if one.last_heartbeat_ms >= began * 1000}
             for name in sorted(self._started):
+                # Chunkservers and metaservers, which send the heartbeats, have a port named NAME.data.
                 if f"{name}.data" in self._layout.state.ports and self._layout.address(f"{name}.data") not in reported:
                     return f"{name} has not reported yet"
             reply = await client.admin.GetStatus(mds_pb2.Empty(), timeout=2.0)

@@ -42,6 +42,7 @@ class DaemonConfig(ConfigModel):
 
     name: str = ""
     data: Path
+    # Data connections arrive at `listen`. `advertise`, if set, is the address that others are told to connect to.
     listen: str = "0.0.0.0:8200"
     advertise: Address = ""
     http: str = "0.0.0.0:8201"
@@ -53,6 +54,7 @@ class DaemonConfig(ConfigModel):
     disk_type: str = "ssd"
     log: LogConfig = LogConfig()
     tls: TlsFiles | None = None
+    # The file with the keys that sign access tokens. It is not the keyring that encrypts data.
     keyring: Path | None = None
     heartbeat_interval: float = Field(default=1.0, gt=0)
     full_report_every: int = Field(

@@ -1,6 +1,7 @@
 """Serve INVENTORY requests, with which a restored MDS learns what a copyset contains.
 
-Only the leader replies, and its reply includes everything that was acknowledged before the request.
+The *inventory* lists the copyset's segments or partitions, what it knows of each volume, and the feature level. Only
+the leader replies, and its reply includes everything that was acknowledged before the request.
 """
 
 from __future__ import annotations

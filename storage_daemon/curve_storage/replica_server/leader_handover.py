@@ -147,6 +147,7 @@ class LeaderHandover:
     def _transfer_if_better(self, status: GroupStatus) -> None:
         now = self._clock.monotonic()
         group = status.group
+        # `status.change` is the state of a membership change.
         if (
             status.change == "running"
             or now - self._last_transfer_at.get(group, float("-inf")) < _MIN_TRANSFER_INTERVAL_SECONDS

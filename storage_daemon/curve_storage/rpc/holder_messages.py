@@ -3,7 +3,11 @@
 The holder is whatever a volume is attached to: a node, an object server, a replication, or one of Curve's own tasks.
 
 The holder of a replication's standby volume also says what the volume contains: nothing, a recovery point, or a state
-between two points (see `model.standby_content`).
+between two points (see `model.standby_content`). It is then *receiving* an *offer*, a point that the other site has
+uploaded, and has got as far as `offset`. Or it is *reverting* to a point.
+
+A change of the holder fences the previous one. A random `nonce`, or the leadership `term` of the instance that runs a
+task, therefore tells a holder from its predecessor. A task's `role` says whether it writes, or only fences.
 """
 
 from __future__ import annotations

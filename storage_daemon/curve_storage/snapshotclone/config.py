@@ -72,7 +72,10 @@ class RestConfig(ConfigModel):
 
 
 class SnapshotCloneConfig(ConfigModel):
-    """The configuration of one instance of the snapshotclone service."""
+    """The configuration of one instance of the snapshotclone service.
+
+    The *collector* is its background task that deletes unused backup data and verifies the rest.
+    """
 
     name: str = Field(min_length=1)
     listen: str = "0.0.0.0:5556"

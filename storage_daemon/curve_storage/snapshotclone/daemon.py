@@ -2,7 +2,8 @@
 
 The instance that leads is the *active* one, and a *term* is one period of its leadership. Everything that runs tasks is
 created at the start of a term and discarded at its end. The servers and the check of the *store*, which is the backup
-target, run on every instance. `Repository` is the part of the store that holds the backups of volumes and files.
+target, run on every instance. `Repository` is the part of the store that holds the backups of volumes and files. Its
+`sealer` holds the keys that encrypt them. An *instant* restore lets a volume be used before all its data has arrived.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The Prometheus metrics of the complete backups, which only the active instance exports."""
+"""The Prometheus metrics of the complete backups, which only the active instance exports.
+
+The *store* is the backup target, and a `BackupHeader` describes one backup in it. `claim_of` finds the namespace, PVC
+and PersistentVolume in a backup's labels.
+"""
 
 from __future__ import annotations
 

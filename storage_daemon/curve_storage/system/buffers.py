@@ -25,7 +25,7 @@ def _allocate(size: int) -> mmap.mmap:
 class BufferPool:
     """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB, and one above.
 
-    A pool is not thread-safe.
+    The last class has MAX_OBJECT_SIZE: 4 MiB of a file with their authentication tags. A pool is not thread-safe.
     """
 
     def __init__(self, limit: int = 32 * MiB) -> None:

@@ -4,8 +4,8 @@ By default, the kubelet evicts pods when less than 15% of the bytes or 5% of the
 earlier, at one of two levels:
 
 - What can do without space leaves `KEEP_FREE`: the preallocation of chunk files, and caches.
-- What a request needs may go on to `MIN_FREE`: metadata, layers, staged writes and temporary databases. Caches make
-  room for it meanwhile.
+- What a request needs may go on to `MIN_FREE`: metadata, the blocks written after a snapshot, file data that awaits
+  its upload, and temporary databases. Caches make room for it meanwhile.
 
 Write-ahead logs, checkpoints and etcd are never refused space, because freeing space depends on them.
 """

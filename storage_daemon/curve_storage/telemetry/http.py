@@ -63,7 +63,8 @@ class HttpEndpoint:
     of the event loop is measured for as long as the endpoint runs.
 
     `large` is a collector outside the registry that has too many series to render without serving other work.
-    `credentials` are the files that /credentials reports.
+    /credentials reports which certificates and token keys (`credentials`) are in use, so that the operator can follow
+    their replacement.
     """
 
     def __init__(

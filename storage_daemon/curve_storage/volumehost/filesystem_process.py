@@ -89,6 +89,7 @@ class FilesystemProcess(Worker):
         self._connection = next((each.device[1] for each in mountinfo.mounts() if each.source == source), None)
         if self._mount is not None:
             arguments = self._arguments
+            # The base class encrypts with this the unanswered requests that it saves for a successor.
             self._cipher = self._mount.cipher
             limits = CacheLimits(arguments.cache_size, arguments.cache_free)
             try:

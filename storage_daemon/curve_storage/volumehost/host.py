@@ -286,7 +286,7 @@ class VolumeHost:
         """Attach a volume. Repeating the call returns the existing attachment.
 
         An `epoch` of 0 stands for the volume's current epoch, and is never compared with another. `shared` means that
-        other nodes may have the volume attached too.
+        other nodes may have the volume attached too. `backend` says whether it becomes a loop device or an NBD socket.
 
         Raises:
             FailedPrecondition: The volume is attached with a newer epoch, another backend or another access mode.

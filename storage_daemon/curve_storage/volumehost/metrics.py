@@ -1,4 +1,7 @@
-"""Prometheus metrics of the attached volumes and the mounts, taken from the latest reports of their data processes."""
+"""Prometheus metrics of the attached volumes and the mounts, taken from the latest reports of their data processes.
+
+A *staging file* holds a mount's writes on the node's disk until they are uploaded and committed. A *claim* is a PVC.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The gRPC service of the volume host, which the CSI node plugins and the CLI call."""
+"""The gRPC service of the volume host, which the CSI node plugins and the CLI call.
+
+In the replies, `pid` and `version` are those of the data process, and `takeovers` counts how often it was replaced
+after it died. An *upgrade* replaces a running one, and its `stall` is the time in which no process read requests.
+"""
 
 from __future__ import annotations
 

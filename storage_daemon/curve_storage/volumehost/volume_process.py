@@ -14,6 +14,9 @@ The base class `Worker` calls `_open`, then `_serve`, and `_close` before the pr
 is started with `--standby`, and waits between the first two steps until the volume host tells it to serve. Its `_open`
 may already fence the predecessor, which has therefore been told beforehand to leave failed requests unanswered. The
 kernel resends those to the successor. On kernels that cannot, a process saves them in a file for its successor.
+
+The *epoch* numbers the volume's attachments. A shared volume's *session* is its registration with the MDS, whereas
+`self._session` is the FUSE connection.
 """
 
 from __future__ import annotations

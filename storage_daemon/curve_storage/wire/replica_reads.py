@@ -36,7 +36,8 @@ class ReadIndexRequest(msgspec.Struct):
     """The parameters of READ_INDEX.
 
     Attributes:
-        epoch: With `generation`, identifies the client, so that one that was fenced can be recognized.
+        epoch: Numbers the volume's attachments, as `generation` does the opens for writing within one. Together they
+            reveal a client that was fenced.
         replica: The member that the client will read from.
         wants_lease: Whether the client is the only writer of the volume, and asks for a read lease.
     """

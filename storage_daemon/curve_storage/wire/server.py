@@ -234,6 +234,7 @@ class ServerConnection(ReplyingConnection):
             self.transport.resume_reading()
 
     def may_allocate(self) -> bool:
+        """Return whether the peer may send a frame with unusually large meta, which needs extra memory."""
         return self.auth.is_authorized
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:
@@ -438,6 +439,7 @@ class Server:
         Until then, requests without a handler fail with a retryable error that has this text.
         """
         self.limits: dict[int, tuple[int, int]] = dict(KNOWN_LIMITS)
+        """The maximum sizes of the meta and of the payload in bytes, by message type."""
         self.receiving = False
         """Whether the server is in the middle of handling the frames from one read of a socket."""
         self.after_frames: Callable[[], None] | None = None

@@ -5,7 +5,9 @@ taking it means raising the volume's number above `s` in every copyset. That ste
 32 bits. The MDS and the user documentation call `sn` the snapshot number. It is unrelated to `seq`, which numbers a
 writer's requests.
 
-All requests go to the copyset's leader and are idempotent. Replies are sent as the payload.
+A *layer* is a file with the blocks of a chunk that were written after a snapshot or a clone.
+
+All requests go to the leader of the copyset `group`, and are idempotent. Replies are sent as the payload.
 """
 
 from __future__ import annotations

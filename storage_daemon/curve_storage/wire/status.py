@@ -1,5 +1,7 @@
 """Encode errors in data-plane frames: a status number in the header, and the complete error in the meta.
 
+The *meta* is the frame's section for structured fields, in this case an `ErrorBody` as MessagePack.
+
 The numbers are part of the protocol and must never be reused. An error class without its own number uses that of its
 nearest numbered base class. A receiver that knows the error code in the meta still rebuilds the exact class.
 """

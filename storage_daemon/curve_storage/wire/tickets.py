@@ -111,6 +111,7 @@ def verify(encoded: bytes, keyring: Keyring | None, reader: TokenClaims | None) 
 
 
 def _mac(key: bytes, fields: bytes, reader: TokenClaims) -> bytes:
+    # A token's `kind` and `number` are its scope. A mount's token has its session ID in `epoch`.
     # No token's body begins with this prefix, so a signature cannot be valid for both.
     signed = b"ticket" + fields + _READER.pack(reader.number, reader.epoch) + reader.kind.encode()
     return hmac.digest(key, signed, "sha256")[:_MAC_SIZE]

@@ -5,7 +5,10 @@ every server certificate carries the fixed DNS name SERVER_NAME, and clients ver
 
 A certificate is verified only during the handshake. When a CA leaves the trust bundle, both sides therefore close every
 connection that they established while it was trusted. Peers that are still trusted reconnect. Adding a CA or renewing a
-certificate closes nothing. A change of the TLS mode (see `startup.tls_mode`) closes the connections that it may affect.
+certificate closes nothing.
+
+The *TLS mode* says whether a connection may continue unencrypted after its handshake, which it does if both ends
+permit that. A change of the mode closes the connections that it may affect.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ its public interface. The public functions cannot be used, because they poll the
 miss a reset that arrives together with data, so the connection would stay open forever.
 
 The layers of a connection are, from top to bottom: the data-plane protocol, `_TlsTransport`, aiofastnet's transport
-(`_inner`), and the event loop's transport for the socket. If both ends choose so in the handshake, the module
-`cleartext` replaces the two in the middle.
+(`_inner`), and the event loop's transport for the socket. In the TLS mode AuthenticateOnly, both ends may choose to
+continue unencrypted after the handshake. The module `cleartext` then replaces the two layers in the middle.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class _TlsTransport(asyncio.BufferedProtocol):
         self._inner = transport
         # With this limit, aiofastnet calls `pause_writing` as soon as the socket leaves any data untaken.
         self._inner.set_write_buffer_limits(high=0)
+        # `contexts` aborts this connection if its handshake becomes outdated.
         self._contexts.watch(self, self._handshake)
         self._protocol.connection_made(cast(asyncio.Transport, self))
 

@@ -80,7 +80,7 @@ class TokenClaims:
 
     Attributes:
         epoch: The highest fencing epoch with which the holder may write. A snapshot's token has the number of the
-            snapshot here instead.
+            snapshot here instead, and a mount's token has its session ID.
         rights: "r" for reading, or "rw" for reading and writing.
         expires: The Unix time at which the token expires.
     """

@@ -40,6 +40,7 @@ class GroupControllerService(csi_pb2_grpc.GroupControllerServicer):
         # This only validates the class's parameters.
         parameters.snapshot_type(request.parameters, "VolumeGroupSnapshotClass")
         for source in request.source_volume_ids:
+            # Refuse a shared PVC, which belongs to the other driver. "local" means a snapshot that is not a backup.
             other_driver.refuse_snapshot_source(source, "local", shared=False)
         members = await self._local.create(name, sorted(set(request.source_volume_ids)), group=True)
         return csi.CreateVolumeGroupSnapshotResponse(group_snapshot=await self._to_csi(members))

@@ -1,4 +1,8 @@
-"""The MDS calls for snapshots that are stored with their volume."""
+"""The MDS calls for snapshots that are stored with their volume.
+
+They are *local* as opposed to backups, which has nothing to do with local volumes. `sn` is a snapshot's number within
+its volume. A *group* is the snapshots of one VolumeGroupSnapshot.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ def reference_to(snapshot: pb.Snapshot) -> pb.SnapshotRef:
 class LocalSnapshots:
     """Manages snapshots and group snapshots at the MDS. They remain usable after their volume is deleted.
 
-    This is the `LocalCatalog` of the block driver.
+    It implements `LocalCatalog`, the interface to snapshots that both drivers provide.
     """
 
     def __init__(self, backend: BlockBackend) -> None:

@@ -1,4 +1,7 @@
-"""The snapshots of shared volumes that are stored in their file system."""
+"""The CSI snapshots of shared PVCs that are *local*: stored in their file system, unlike backups.
+
+A *volume* here is a quota directory. A snapshot's `source` is that directory's name, or empty for a whole file system.
+"""
 
 from __future__ import annotations
 

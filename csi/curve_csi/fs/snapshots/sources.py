@@ -109,6 +109,7 @@ class DirectorySources:
 
     async def _resolve(self, content: csi.VolumeContentSource) -> _Source:
         source_id = sources.id_of(content)
+        # Refuse a source that belongs to the block driver. `reading_source` turns NotFound into SourceNotFound.
         other_driver.refuse_content_source(source_id, shared=True)
         with sources.reading_source():
             if content.HasField("volume"):

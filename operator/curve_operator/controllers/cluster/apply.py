@@ -187,6 +187,7 @@ async def _apply_action(
         case SetFinalizers(finalizers=finalizers):
             await set_finalizers(kube, observed.resource, finalizers)
         case _:
+            # All remaining actions write Secrets.
             await SecretWriter(kube, settings, observed, now).apply(action)
     return True
 

@@ -98,6 +98,7 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
         if running:
             plan.wait_for(f"pods to terminate: {names.abbreviate(running)}")
             return
+        # These are the PVCs on which the daemons store their data, not those of applications.
         for name in observed.claims:
             plan.add(Delete(PersistentVolumeClaim, name, "cleanupConfirm requests that the cluster's data be deleted"))
         waiting = _plan_wipe(settings, observed, plan)

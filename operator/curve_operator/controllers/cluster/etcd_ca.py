@@ -10,6 +10,8 @@ etcd reloads its certificate, but reads the bundle only at startup. A change fro
     2      A, B     B        the certificates are reissued. This step waits until all members have restarted
     3      B        B        the members restart again
 
+In an `Authority`, the signer is `current`. B is `upcoming` in step 1, and A is `retired` in step 2.
+
 If only the Secret of A is lost, B is created with A still in its bundle, and the certificates of A stay in use until
 the members have restarted. If all Secrets are lost, see `_plan_restart_after_total_loss`.
 """

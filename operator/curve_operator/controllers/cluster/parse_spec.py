@@ -1,4 +1,7 @@
-"""Parse a cluster resource into `ClusterSettings`, collecting notes and errors."""
+"""Parse a cluster resource into `ClusterSettings`, collecting notes and problems.
+
+A *note* only informs the user. A *problem* is an error in the spec, during which the operator only renews certificates.
+"""
 
 from __future__ import annotations
 

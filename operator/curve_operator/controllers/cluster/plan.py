@@ -74,6 +74,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
             f"node {node}: no such node (existing nodes include {known_nodes}); "
             "correct the name in spec or add the node"
         )
+    # The spec names disk paths that another Curve cluster already uses on the same node.
     if observed.path_conflicts:
         text = "; ".join(dict.fromkeys(observed.path_conflicts.values()))
         plan.wait_for(text)

@@ -106,4 +106,5 @@ class ClusterReconciler:
             return REQUEUE_WAITING
         if changed:
             return REQUEUE_CHANGED
+        # `waiting` lists the unfinished work. `polling` asks for an early reconcile even without any.
         return REQUEUE_WAITING if plan.waiting or plan.polling else REQUEUE_IDLE

@@ -22,7 +22,8 @@ from curve_operator.model.settings import ClusterSettings
 def find_missing_step(settings: ClusterSettings, observed: ObservedCluster) -> CopySecrets | RenameSecrets | None:
     """Return an action that must be applied before anything else may be planned, or None."""
     secrets = observed.objects.of_kind(Secret)
-    # A cluster that is created with `spec.credentials` may succeed a deleted one, whose names are still being watched.
+    # `credentials.request` is the user's request for new keys in `spec.credentials`. A cluster that is created with one
+    # may succeed a deleted cluster, whose names are still being watched.
     if not secrets and not settings.secret_suffix and settings.credentials.request:
         return RenameSecrets("the default names of the Secrets may be watched")
     # Complete an interrupted copy. A Secret that is missing would otherwise count as lost, and get new keys.

@@ -144,6 +144,7 @@ def _secrets_outside_etcd(settings: ClusterSettings, observed: ObservedCluster) 
     """Return the current Secrets whose bundles have the cluster's own CA, and not that of etcd."""
     secrets = observed.objects.of_kind(Secret)
     etcd_secrets = (settings.etcd_ca_secret, settings.tls_secret(etcd.NAME), settings.tls_secret(names.ETCD_CLIENT))
+    # A replacement copies the Secrets to new names, which supersedes the originals.
     excluded = {*etcd_secrets, *settings.superseded_secrets(secrets)}
     return [secret for secret in secrets if secret.name not in excluded]
 

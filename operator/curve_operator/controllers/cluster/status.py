@@ -119,6 +119,7 @@ def build_status(
         mds_leader=mds.leader,
         version=", ".join(mds.versions) or before.version,
         versions=list(mds.versions),
+        # The names of the Secrets with keys end with this. It changes when the credentials are replaced.
         secret_suffix=settings.secret_suffix,
         endpoints=Endpoints(
             mds=settings.mds_addresses,

@@ -55,6 +55,7 @@ def must_confirm(settings: ClusterSettings, observed: ObservedCluster, pod: Pod)
     A server can keep running on a node that is not ready, and its kubelet may not update the mode. It must therefore
     confirm a return to encryption wherever it runs. A client there need not, because it cannot stay unencrypted alone.
     """
+    # `can_report` means that the pod is running and serves an HTTP report on its credentials, which includes the mode.
     if component_of(pod) == "etcd" or not can_report(observed, pod):
         return False
     if settings.tls_mode is TlsMode.ENCRYPT and component_of(pod) in _DATA_SERVERS:

@@ -106,7 +106,10 @@ class SecretWriter:
         await self._write_keyring(name, ring, self._stored_progress(name))
 
     async def _advance_replacement(self, action: AdvanceReplacement) -> None:
-        """Change the keys of a key Secret as the new phase requires. Only three of the phases change any."""
+        """Change the keys of a key Secret as the new phase requires. Only three of the phases change any.
+
+        DISTRIBUTING adds a new key as trusted, SWITCHING makes it sign, and REVOKING removes the old ones.
+        """
         secret = self.observed.get(Secret, action.secret)
         phase = action.state.phase
         if action.secret == self.settings.keyring_secret:

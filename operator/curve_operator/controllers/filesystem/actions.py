@@ -113,7 +113,8 @@ class ExtendVolume:
 class LabelVolume:
     """Label a block volume as the object store of the file system `name`.
 
-    `data` is the ID of the file system whose data the volume holds, or `DELETED` or `UNKNOWN`.
+    `data` is the ID of the file system whose data the volume holds. It is "deleted" if that is deleted on purpose,
+    and "unknown" if a restore of the metadata has lost the label.
     """
 
     name: str

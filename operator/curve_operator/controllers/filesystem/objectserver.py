@@ -79,6 +79,7 @@ def plan_object_servers(
     # Otherwise two pods that cannot start would block every node drain.
     budget["spec"]["unhealthyPodEvictionPolicy"] = "AlwaysAllow"
     if observed.cluster_status.feature_level > LEVEL:
+        # LEVEL is the highest feature level that this operator knows.
         # After a rollback, object servers stay as they are, like the cluster's other daemons.
         plan.notes.append("the object servers are left unchanged, because the operator is too old for the cluster")
     else:

@@ -81,7 +81,7 @@ class StoreVolume:
     Attributes:
         size: The size in bytes.
         store_of: The name of the file system whose object store it is. Empty if the label is missing.
-        data: That file system's ID once it has been created, or DELETED. Empty if the label is missing.
+        data: A label: that file system's ID once it has been created, or DELETED. Empty if the label is missing.
         holder: What it is attached to, which is normally the active object server.
         trashed: Whether it is in the trash.
     """
@@ -120,7 +120,7 @@ class ReportedState:
         found_filesystems: The same for file systems.
         backlog: Objects whose deletion the store has been refusing.
         space: What occupies the object store.
-        added_volumes: The volumes at the paths of the additional stores, by number. See `added_stores`.
+        added_volumes: The volumes at the paths of the additional stores, by number.
         added_options: The options that the MDS holds for the additional stores, by location.
         guests: The other file systems to which an administrator has given a store of this resource, by its number.
         snapshots: The names of the file system's snapshots.

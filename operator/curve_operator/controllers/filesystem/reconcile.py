@@ -23,7 +23,10 @@ from curve_storage.errors import InvalidArgument
 
 @dataclass
 class FilesystemReconciler:
-    """The reconciler for all CurveFilesystems. It keeps one MDS connection for each resource."""
+    """The reconciler for all CurveFilesystems. It keeps one MDS connection for each resource.
+
+    `identity` names this operator process, and `is_leader` says whether it holds the operator's leader Lease.
+    """
 
     kube: KubeClient
     image: str

@@ -49,7 +49,7 @@ def find_rejection(desired: FilesystemSettings, observed: ObservedFilesystem) ->
             f"{observed.store_description} still has its objects: adopt it (curve metadata status), restore a newer "
             f"backup, or {recreate_hint}"
         )
-        # The volume has been renamed, so it is not where the object servers expect it.
+        # The block volume of its object store has been renamed, so it is not where the object servers expect it.
         if observed.volume is None:
             text += f". Before it is adopted, {recovery_advice(desired, observed)}"
         return ConditionUpdate("Accepted", False, "Lost", text)

@@ -27,7 +27,10 @@ from curve_storage.rpc import holder_messages
 from curve_storage.rpc.mds_client import MdsClient
 
 DATA_LABEL = "filesystem-id"
-"""The label with the ID of the file system whose data a volume holds. `VOLUME_LABEL` has that file system's name."""
+"""The label with the ID of the file system whose data a volume holds, or "deleted" or "unknown" (see `LabelVolume`).
+
+`VOLUME_LABEL` has that file system's name.
+"""
 
 
 async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known: int) -> ReportedState:

@@ -11,7 +11,7 @@ If the cluster cannot be reached, steps 1 and 3 are skipped, and the condition D
 
 `desired.confirmed` means that an administrator has accepted the loss of data. `observed.reported` is what the cluster
 has answered. `observed.volume` is the volume of the first store, or None if the cluster has not reported it or it is
-not this file system's.
+not this file system's. Its `data` is a label with the file system's ID, which step 1 replaces with DELETED.
 """
 
 from __future__ import annotations

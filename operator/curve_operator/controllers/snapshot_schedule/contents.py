@@ -31,6 +31,7 @@ This is not an annotation, because the snapshot controller replaces those with a
 """
 FOREVER = "forever"
 _SCHEDULED_NAME = re.compile(r"(.+)-[0-9]{8}-[0-9]{4}-[0-9a-f]{10}")
+"""The name of a scheduled VolumeSnapshot: a prefix that identifies its series, the date, the time and a hash."""
 
 
 @dataclass(frozen=True, slots=True)

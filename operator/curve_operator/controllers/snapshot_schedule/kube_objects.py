@@ -1,5 +1,7 @@
 """Read and patch the Kubernetes objects that both the reconciles of schedules and the sweeps need.
 
+A *sweep* is a periodic pass that expires the snapshots which no schedule manages any more.
+
 A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Curve's other CSI driver. The class that
 the schedule names refers to it with an annotation.
 """

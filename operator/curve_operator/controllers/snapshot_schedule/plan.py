@@ -176,6 +176,7 @@ def _keep(spec: ScheduleSpec, observed: Observed, claim: Claim) -> int:
 
 def _gone_since(history: Sequence[ScheduledSnapshot], ages: Ages) -> str | None:
     """Return when the PVC of a history was marked as gone, or None if it has no mark or one from a wrong clock."""
+    # `volume_deleted` is the time in the annotation of `SchedulePlan.mark`, or "".
     marked = max(each.volume_deleted for each in history)
     return marked if marked and not ages.is_future(marked) else None
 

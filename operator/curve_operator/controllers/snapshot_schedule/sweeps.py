@@ -4,6 +4,9 @@ A snapshot consists of a VolumeSnapshot in a tenant's namespace, and a cluster-w
 which stands for the data. With the policy Retain, a content outlives its VolumeSnapshot. A *sweep* is one pass over all
 contents. `abandoned` decides which to annotate and which to delete, and this module reads and writes.
 
+Depending on its class, that data is a snapshot in the cluster or a *backup* in the backup target. Deleting a content
+with the policy Delete deletes the data too.
+
 A schedule's `keepDeletedDays` says how long its abandoned snapshots are kept. The schedule and the sweep both copy it
 into an annotation of each content, so that it still applies after the schedule has been deleted.
 """
@@ -66,6 +69,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     This also deletes the data of backups whose VolumeSnapshot a schedule has deleted. Raises the first error.
     """
     try:
+        # The name of the schedule, or "", by the UID of each existing VolumeSnapshot.
         schedule_names = {
             item.uid: sys.intern(item.metadata.labels.get(LABEL_SCHEDULE, ""))
             async for item in kube.list(VolumeSnapshot)
@@ -74,6 +78,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     except NotFound:
         return
     keep_days = _get_keep_days(await _list_specs(kube))
+    # The CSI IDs of the PersistentVolumes that still have a PVC.
     bound = {each.handle for each in (await list_bound_volumes(kube)).values()}
     observed = abandoned.Observed(schedule_names=schedule_names, keep_days=keep_days, bound=bound)
     selection = await _select_contents(kube, observed)
@@ -84,6 +89,7 @@ async def sweep(kube: KubeClient, now: datetime) -> None:
     classes = await _read_classes(kube, selection.class_names)
     planned = await asyncio.to_thread(abandoned.plan_sweep, selection, classes.rules, classes.find_managed(specs), now)
     changes = [partial(patch_content, kube, name, annotations=each) for name, each in planned.annotate.items()]
+    # `each.uid` is the UID of the content's VolumeSnapshot, so the test tells whether that still exists.
     changes += [partial(_expire_abandoned, kube, each, each.uid in schedule_names) for each in planned.expired]
     if failure := await attempt_all(changes):
         raise failure
@@ -93,8 +99,8 @@ async def _select_contents(kube: KubeClient, observed: abandoned.Observed) -> ab
     """List the contents, and select those that may be abandoned or have outdated annotations."""
     # To bound its memory, the selection keeps a random sample if there are too many. Later sweeps get the others.
     selection = abandoned.Selection(observed, random.Random())
-    # A strict list fails on an object that cannot be decoded, instead of skipping it. Such a content might refer to the
-    # backup of another one, as the content for a restore does, and that backup must then be kept.
+    # A strict list fails on an object that cannot be decoded, instead of skipping it. Two contents can stand for the
+    # same backup, as when one was created to restore it. A skipped one might thus need a backup that would be deleted.
     async for content in kube.list(VolumeSnapshotContent, strict=True):
         selection.add(content)
     return selection

@@ -1,6 +1,8 @@
 """A blocking NBD client that reconnects and resends its request when the connection breaks.
 
 It has one request in flight at a time. Like qemu and the kernel's client, it resends a write with identical data.
+
+The playground's demo, the chaos tests and a benchmark use it to do I/O on a volume without a kernel device.
 """
 
 from __future__ import annotations

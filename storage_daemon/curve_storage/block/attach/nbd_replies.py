@@ -4,7 +4,7 @@ Replies are collected until `flush`, which runs in the next iteration of the eve
 large read is sent at once, and without being copied to join its header.
 
 Each reply repeats the *cookie* that the client chose for its request. A client that has negotiated *structured* replies
-gets another header on the replies to its reads.
+gets another header on the replies to its reads. NBD calls such a reply a *chunk*, which is not a volume's chunk.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Snapshots are identified by ascending numbers, and `base` is the older of the two. The blocks of a chunk that are
 written after a snapshot go to a new file, a *layer*. A chunk's layers form its *stack*, which for a cloned chunk also
-names its *origin*. Sets of blocks are integers with one bit for each block.
+names its *origin*, the source of the clone. Sets of blocks are integers with one bit for each block.
 
 A backup can also skip a chunk without a base, by the chunk's *version*: the volume's snapshot sequence number when the
 chunk last changed. If the disks are reverted to an earlier state, a version can recur with other contents. It therefore

@@ -1,4 +1,8 @@
-"""The chunkserver's configuration. `replica_server.config` defines the keys that it shares with the metaserver."""
+"""The chunkserver's configuration. `replica_server.config` defines the keys that it shares with the metaserver.
+
+A *layer* is a file with the blocks of a chunk that were written after a snapshot. To *flatten* a clone is to copy the
+data that it shares with its source.
+"""
 
 from __future__ import annotations
 

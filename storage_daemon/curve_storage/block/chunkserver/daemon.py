@@ -8,6 +8,8 @@ Startup proceeds in this order:
    address in the background.
 4. Load the copysets and replay the WAL.
 5. Start heartbeats and background tasks.
+
+The *file pool* (`self.pool`) is the disk's stock of preallocated chunk files, not a pool of disks.
 """
 
 from __future__ import annotations
@@ -123,6 +125,7 @@ class ChunkServer:
         self.service.register(daemon.server)
         SnapshotService(host, self.service).register(daemon.server)
         TicketService(host, self.service, self.statistics, daemon.server)
+        # This tells an MDS whose metadata is being restored what each copyset contains.
         InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()
         daemon.closing.push_async_callback(self.service.stop)
         return host
@@ -133,22 +136,26 @@ class ChunkServer:
         await daemon.replay(self.copysets)
         self.service.context.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk, self._context.files))
+        # The store reports the disk's capacity and load for heartbeats.
         store = ChunkStore(
             self.copysets, self.pool, self.disk, self.statistics, daemon.clock, self.repairer.damaged_volumes
         )
         heartbeat = daemon.start_heartbeats(self.copysets, store)
         heartbeat.replica_size = store.replica_size
+        # The MDS names the volumes whose snapshots are too large to get more space on nearly full disks.
         heartbeat.on_reply = lambda reply: self.service.space.block(reply.blocked_volumes, reply.nearly_full_disks)
         scrubber = Scrubber(
             self.copysets, self.repairer, self.disk, config.scrub, daemon.clock,
             small_files=lambda: identity_file.check(config.data, daemon.identity),
         )  # fmt: skip
         daemon.start(scrubber.run())
+        # A deferred write is committed, but waits in memory because the disk is full.
         drainer = DeferredWriteDrainer(
             self.copysets, self.repairer, self.disk, daemon.clock, pause=host.set_apply_paused
         )
         self._context.on_deferred = drainer.on_deferred
         daemon.start(drainer.run())
+        # The compactor merges the data of deleted snapshots, and copies into clones what they share with a source.
         compactor = Compactor(
             host, self.copysets.by_group, self.repairer, self.service.space.check_move, daemon.clock,
             config.compaction_bandwidth,

@@ -27,6 +27,8 @@ class FileReport:
 
     Attributes:
         kind: "chunk" or "layer".
+        version: The version of the file's format.
+        group: The ID of its copyset's Raft group.
         chunk: The chunk that the file belongs to, or None for a layer that the checkpoint does not list.
         sn: The highest snapshot sequence number with which the file was written.
         written: The blocks that the header lists as written. It may lack those written since the last checkpoint.

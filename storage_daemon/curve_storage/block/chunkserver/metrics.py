@@ -1,4 +1,8 @@
-"""The chunkserver's Prometheus gauges, which are computed at scrape time."""
+"""The chunkserver's Prometheus gauges, which are computed at scrape time.
+
+The *pool* is the disk's stock of preallocated chunk files. `host` runs the Raft groups and knows which of them are
+corrupt. The replicas in `copysets.damaged` are not run at all.
+"""
 
 from __future__ import annotations
 

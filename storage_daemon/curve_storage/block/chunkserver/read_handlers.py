@@ -6,6 +6,7 @@ the data is in the page cache. Only a read that must wait for a barrier, the dis
 
 `request.identity` holds the claims of the client's token, and is None if the server requires no tokens. A handler calls
 `request.reserve_reply` before it reads any data, which limits the memory that unread replies can take.
+`check_chunk` raises an error for another volume's chunk. With `wait=False`, it returns False if that needs the disk.
 
 A *view* is what a read asks for: one of the volume's snapshots, or its PRESENT contents. If the volume has had
 snapshots or is a clone, a view of a chunk is assembled from several files, its *layers*. The *unrestored* blocks of a

@@ -84,6 +84,7 @@ class ReplicaReadHandlers:
 
     def _reply_with_index(self, request: Request, copyset: Copyset, meta: ReadIndexRequest) -> None:
         check_epoch(copyset, VectorMeta(meta.group, meta.volume, meta.epoch, meta.generation, 0, 0))
+        # `generation` counts the opens for writing within an epoch, so only the newest writer gets a lease.
         has_lease = meta.wants_lease and not copyset.writers.is_fenced(meta.volume, meta.epoch, meta.generation)
         if has_lease:
             self._leases.grant(meta.volume, meta.epoch)

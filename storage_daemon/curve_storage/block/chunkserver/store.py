@@ -22,7 +22,8 @@ from curve_storage.units import CHUNK_SIZE
 class ChunkStore:
     """Reports a chunkserver's capacity and load for heartbeats, and runs its periodic housekeeping.
 
-    It implements `replica_server.store.Store`. `clock` is the machine's local clock.
+    It implements `replica_server.store.Store`. `clock` is the machine's local clock. `damaged_volumes` returns the
+    IDs of the volumes with bad blocks that no other replica can repair.
     """
 
     def __init__(

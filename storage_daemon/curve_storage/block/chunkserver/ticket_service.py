@@ -53,7 +53,7 @@ class _Read:
     def __init__(self, ticket: Ticket, offset: int, length: int, before: int, after: int) -> None:
         self.started = perf_counter()
         self.ticket = ticket
-        # The length is rounded up to whole blocks. The zeros are `sn`, `seq` and `low`, which this read does not use.
+        # The length is rounded up to whole blocks. The zeros are the sequence numbers that a write would carry.
         self.meta = ChunkMeta(
             ticket.group, ticket.chunk, ticket.volume, ticket.epoch, ticket.generation, ticket.offset + offset,
             (length + _BLOCK_MASK) & ~_BLOCK_MASK, 0, 0, 0,

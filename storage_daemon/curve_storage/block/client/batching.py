@@ -170,6 +170,7 @@ class BatchingDataPath(DataPath):
         # Only writes need these two numbers. `low` is the lowest sequence number of an unfinished write, below which
         # the copyset may forget which writes it has applied. `sn` tells it which snapshots precede the writes.
         low = self.sequence(group).low if writes else 0
+        # The epoch and the generation identify this writer, so that a chunkserver can reject one that has been fenced.
         batch.generation = session.generation
         parts = [
             _pack_vector(group, session.volume_id, session.epoch, batch.generation, session.sn if writes else 0, low)

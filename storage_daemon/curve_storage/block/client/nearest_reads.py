@@ -14,6 +14,7 @@ A small read never waits for a read index, because the leader could answer the r
 leader, and the index is renewed in the background. A client without a read lease needs a new index for each read, so
 only its large reads go to the nearest replica. That is the case for read-only and shared volumes.
 
+This read lease is unrelated to that of a shared file system. The *epoch* is the number by which writers are fenced.
 A read lease protects against other nodes, not against another process with the same epoch. The volume host lets only
 one process at a time serve a volume, and its data processes are the only clients that give their `Cluster` a node.
 """

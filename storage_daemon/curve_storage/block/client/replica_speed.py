@@ -1,5 +1,7 @@
 """Decide when a nearby chunkserver is so slow or unreliable that reads go to the leaders. This module performs no I/O.
 
+A *nearby* chunkserver is on the client's node or in its zone, and may serve reads even as a follower.
+
 A chunkserver is *avoided* after a failed read, or after a series of slow ones. The time doubles if that keeps
 happening. Meanwhile the leaders are measured under the same load. If they are no faster, as when all disks are busy or
 the network is the limit, such a latency no longer counts as slow.

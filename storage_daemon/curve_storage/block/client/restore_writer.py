@@ -1,4 +1,8 @@
-"""Fill the unrestored blocks of a volume, which may be in use (see `wire.restores`)."""
+"""Copy a backup's data into a volume that may already be in use (see `wire.restores`).
+
+Each block starts as *unrestored*, until an application writes or discards it or a *fill* supplies the backup's data.
+The chunkservers apply a fill only to unrestored blocks, so it never overwrites newer data.
+"""
 
 from __future__ import annotations
 

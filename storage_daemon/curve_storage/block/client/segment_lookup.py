@@ -49,8 +49,9 @@ class SegmentLookup:
     async def for_read(self, index: int) -> Chunks | None:
         """Look up a segment that is not cached.
 
-        Another node may have written to a shared volume just before this read, even if this one still considers itself
-        the owner. Only a lookup that begins now can show that the segment is unallocated.
+        If the volume is attached to several nodes (`shared_node` is set), another may have written just before this
+        read, even if this one still considers itself the writer. Only a lookup that begins now can show that the
+        segment is unallocated.
         """
         if self._session.shared_node:
             return await self._load_segment(index, allocate=False)

@@ -390,6 +390,7 @@ class SharedVolume:
 async def _find_attachment(
     cluster: Cluster, volume_id: int, epoch: int
 ) -> tuple[mds_pb2.Volume, mds_pb2.SharedAttachment]:
+    # `in_use` says that this node has the volume attached, which makes the error retryable if etcd has lost its data.
     request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), in_use=True)
     volume = (await cluster.mds.namespace.GetVolume(request, timeout=OPEN_TIMEOUT)).volume
     for attachment in volume.shared:

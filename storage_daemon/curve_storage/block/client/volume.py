@@ -18,6 +18,9 @@ attached elsewhere, and a *generation*, which rises each time that it is opened 
 
 Whole-block writes and discards take the range lock in shared mode. They do not wait for each other, but never run
 between the read and the write of a partial block, which would undo them. Reads take no lock.
+
+`NearestReads` may serve a read from a nearby replica instead of the leader. Every mutation therefore *touches* its
+range there before it completes, so that no later read of it comes from a replica that has not applied it.
 """
 
 from __future__ import annotations

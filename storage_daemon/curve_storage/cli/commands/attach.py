@@ -1,4 +1,11 @@
-"""The `curve volume` commands that use this node's volume host, such as attach, acquire, detach and extend."""
+"""The `curve volume` commands that use this node's volume host, such as attach, acquire, detach and extend.
+
+Attaching has two steps: the MDS grants the volume to the node (its *holder*), and the volume host creates the device.
+A *shared* volume is a block volume that is attached to several nodes, of which one at a time may write.
+
+In the output, PID is that of the data process, and TAKEOVERS counts how often it was replaced after dying. STALL is
+the pause of I/O during an upgrade.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 The service runs each operation as a *task*, and a backup has the same ID as its task. A repeated request gets
 the earlier result. `create` and `restore` therefore note what had finished before they ask, to tell old from new.
+
+SIZE is that of the volume or, if that is 0, the quota that a restore of the directory needs. UPLOADED is the compressed
+data that this backup has added to the store. KEY names the keyring's key that is needed to read it. `sn` is the number
+of a volume's snapshot. After an *instant* restore, the volume is usable before its data has been copied.
 """
 
 from __future__ import annotations

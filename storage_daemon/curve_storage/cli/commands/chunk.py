@@ -1,4 +1,19 @@
-"""The `curve chunk` commands, which inspect the files on a chunkserver's disk."""
+"""The `curve chunk` commands, which inspect the files on a chunkserver's disk.
+
+A chunk starts as one *chunk file*. A snapshot freezes it, and later writes go to a sparse *layer file* on top of it.
+Each snapshot also raises the volume's *sequence number*. The *checkpoint* is the copyset's last saved state, and says
+to which chunk a layer belongs. The less obvious fields of the output are:
+
+    Version          The version of the file's format.
+    Copyset          POOL/COPYSET, as IDs.
+    Sequence number  The highest one with which the file was written.
+    Birth            The sequence number at which the file was created.
+    Written blocks   The blocks that the file's header lists as written, such as "0-3,7".
+    Owned blocks     The blocks whose contents this file determines, rather than an older layer or a clone's source.
+    Origin           The source of a cloned chunk, as VOLUME@SNAPSHOT:CHUNK.
+
+Birth and owned blocks exist only if the volume has had snapshots or is a clone.
+"""
 
 from __future__ import annotations
 

@@ -49,6 +49,7 @@ async def _copy(
 ) -> mds_pb2.Volume:
     """Make a full copy through the snapshotclone service, by default in the source's pool, and return the volume."""
     volume = source.volume
+    # The sequence number of the snapshot to copy. With 0, the volume itself is copied.
     sn = 0
     if source.name:
         snapshot = await client.snapshots.Get(source)

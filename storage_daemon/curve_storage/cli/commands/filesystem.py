@@ -1,4 +1,9 @@
-"""The `curve fs` commands, which manage shared file systems and their mounts on this node."""
+"""The `curve fs` commands, which manage shared file systems and their mounts on this node.
+
+In the output, a *tree* is a quota directory. It is *throttled* while its writes wait for space to be freed, and *live*
+data is what applications can read. The help of `usage` explains the other kinds of data. *Takeovers* counts how often a
+mount's data process was replaced after it died.
+"""
 
 from __future__ import annotations
 

@@ -51,6 +51,10 @@ def show_partitions(
 
 
 async def _describe(cluster: Cluster, name: str) -> list[dict[str, Any]]:
+    """Return a row for each partition, with the server IDs of its copyset and the names of its quota directories.
+
+    A partition is `available` if it has answered the query for its totals.
+    """
     rows = []
     async with lifecycle.admin_access(cluster, name) as (grant, metadata):
         copysets = await partitions.locate(cluster, grant.filesystem)

@@ -59,6 +59,7 @@ def _fields(snapshot: Snapshot) -> dict[str, Any]:
         "created": format_timestamp(snapshot.time // _NANOSECONDS_PER_MILLISECOND),
         "size": snapshot.size,
         "files": snapshot.files,
+        # The quota directories in the snapshot.
         "directories": [printable(os.fsdecode(tree.name)) for tree in snapshot.trees if tree.name],
         "labels": snapshot.labels,
     }

@@ -1,4 +1,9 @@
-"""The `curve fs` commands that free space and show how a file is stored: compact, gc and records."""
+"""The `curve fs` commands that free space and show how a file is stored: compact, gc and records.
+
+A *chunk* here is a 64 MiB range of a file, not a piece of a volume. The *retention period* is the time for which
+garbage is kept before it is deleted. A *dump* is an export of the metadata, which refers to objects without copying
+them.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +104,7 @@ def gc(
             deleted = 0
             if not dry_run:
                 await orphans.end_abandoned_sessions(cluster, session, session.metadata.partition_inos)
+                # Remove abandoned snapshots and restores, so that the objects that only they kept become garbage.
                 await cleanup.run(session.metadata)
                 deleted = await garbage.collect(session, early=now)
             found = await orphans.collect(session, dry_run=dry_run)

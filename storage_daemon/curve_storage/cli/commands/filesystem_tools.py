@@ -76,6 +76,7 @@ def dump(
     from curve_storage.fs.admin import dump as dumps
 
     with _local_files(file):
+        # The number of key-value pairs of metadata in the dump.
         pairs = run_on_cluster(config, lambda cluster: dumps.save(cluster, name, file, keep_hours * 3600))
         say(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
 

@@ -1,4 +1,8 @@
-"""The `curve fs trash` commands, which recover deleted files and quota directories."""
+"""The `curve fs trash` commands, which recover deleted files and quota directories.
+
+`name` is the file system, and `metadata` is a client of its metaservers. A request goes to the partition of the inode
+that is passed with it: ROOT_INO selects partition 0, and `partition_inos` has one inode of each partition.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""The `curve key` commands, which create the keyring for encryption at rest, and show which keys are needed."""
+"""The `curve key` commands, which create the keyring for encryption at rest, and show which keys are needed.
+
+The STATE of a key is the first of these that applies:
+
+    missing   Data needs it, but the keyring lacks it or has another key of that name.
+    active    It is the key for new data.
+    needed    Something that the other columns count still needs it.
+    unknown   No use was found, but the counts may be too low.
+    unused    Nothing needs it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The `curve metadata` commands, which back up and restore the metadata that the MDS stores in etcd."""
+"""The `curve metadata` commands, which back up and restore the metadata that the MDS stores in etcd.
+
+A restore compares the backup with what the servers hold. A *finding* here is one such difference, for example a volume
+that the backup lacks (`volume_found`). It is listed until an administrator accepts it, or *adopts* what was found by
+giving it a name. `State.prefix` is the prefix of this cluster's keys in etcd.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +68,7 @@ def _open_service_config(path: Path) -> tuple[MetadataStore, ClientConfig]:
     if config.store is None:
         raise no_store_error()
     objects = open_store(config.store.location, PREFIX, config.store.read_options())
+    # The sealer decrypts the backups.
     sealer = config.read_sealer()
     return MetadataStore(objects, config.store.timeout, lambda: sealer), ClientConfig(mds=config.mds, tls=config.tls)
 

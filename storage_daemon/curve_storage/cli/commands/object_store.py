@@ -1,4 +1,12 @@
-"""The `curve fs check-store` and `rebuild-store` commands, for object servers that store objects on a volume."""
+"""The `curve fs check-store` and `rebuild-store` commands, for object servers that store objects on a volume.
+
+The volume has an *index* of where each object is, and a *free map* of the unused space. Each file system also keeps a
+*marker* there, an object that identifies the store as its own. Without it, the server refuses that file system's
+requests, so a rebuild writes lost markers again.
+
+On that volume, the *index* says where each object is, and the *free map* says which space is unused. A *marker* is an
+object that identifies the file system to which a store belongs.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +96,8 @@ def rebuild_store(
             say(f"scanned {size(scanned)}", err=True)
 
     async def work(cluster: Cluster) -> Report:
+        # The content of each file system's marker. It differs between its stores, so `location` says which this is.
+        # The content of each file system's marker, from which the rebuild rewrites lost ones.
         marks = await lifecycle.markers_on_object_servers(cluster, location)
         async with maintenance.open_exclusively(cluster, volume) as blocks:
             if not force and not (await repair.check(blocks, volume)).index_problems:

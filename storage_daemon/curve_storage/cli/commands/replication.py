@@ -1,4 +1,9 @@
-"""The `curve replication` commands, which keep copies of volumes at a standby site and fail over to it."""
+"""The `curve replication` commands, which keep copies of volumes at a standby site and fail over to it.
+
+A volume's `key` identifies it at both sites, whereas its `path` is local. `retained` lists the volumes that left the
+replication while this site was the standby, and `diverged` the snapshots of what a forced demotion gave up. Both stay
+until a user deletes them. `message` says what the replication is waiting for, or why it fails.
+"""
 
 from __future__ import annotations
 

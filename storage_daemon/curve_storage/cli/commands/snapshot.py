@@ -1,4 +1,9 @@
-"""The `curve snapshot` commands."""
+"""The `curve snapshot` commands.
+
+A snapshot is *flushed* if the volume's node wrote back its cache first, or the volume had no writer. A *hidden* one has
+been deleted, but is kept for its *dependants*, the volumes that share its data. `sn` is its sequence number in its
+volume, and `written_after` the bytes per replica that were written between it and the next snapshot.
+"""
 
 from __future__ import annotations
 

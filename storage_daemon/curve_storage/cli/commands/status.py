@@ -34,6 +34,7 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size, format_time
 
 _SERVICE_SECONDS = 2.0
+# COPYSETS is healthy/all. ALLOCATED is the size of the segments that volumes have, whether written or not.
 POOL_COLUMNS = (
     Column("POOL", lambda r: r["name"]),
     Column("ID", lambda r: str(r["id"]), right=True),
@@ -135,7 +136,11 @@ def _merge_local_pools(pools: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def render_status(data: dict[str, Any]) -> Group:
-    """Render the status reply for the terminal."""
+    """Render the status reply for the terminal.
+
+    `reasons` explain the health, and `notices` are deliberate settings that do not affect it. `operators_running`
+    counts the schedulers' changes of copysets in progress, and is unrelated to the Kubernetes operator.
+    """
     head = Text.assemble(styled_state(data["health"]), "  cluster ", data["cluster_id"] or "without an id")
     parts: list[Any] = [head]
     for reason in data["reasons"]:

@@ -82,6 +82,9 @@ def _describe_attachment(data: dict[str, Any]) -> str:
 
 
 def show_volume(data: dict[str, Any], output: Format) -> None:
+    # `data` is a `Volume` of mds.proto. A clone is `dependent` while it shares data with a snapshot, and `flattening`
+    # copies that data to end this. `shared` lists the nodes of a volume that is attached to several. Only its `holder`
+    # may write, and `sharing` says whether a node becomes that automatically or on request.
     limits = data["throttle"]
     restore = data["restore"]
     has_had_snapshot = bool(data["sn"])  # The snapshot number is 0 until the first one.

@@ -1,4 +1,7 @@
-"""Types that the components of the Raft host share: their view of the host, and pending requests."""
+"""Types that the components of the Raft host share: their view of the host, and pending requests.
+
+The *host* (`RaftHost`) runs all Raft groups of one chunkserver or metaserver, and performs the I/O for their `engine`.
+"""
 
 from __future__ import annotations
 

@@ -30,6 +30,7 @@ class DiskWatchdog:
         """Start times of the background disk operations in progress, such as checkpoints, oldest first."""
 
     def on_batch_start(self) -> None:
+        """Record that the Raft host has begun to write a *batch* of records to the WAL."""
         self._is_writing_batch = True
         self._batch_began = self._monotonic()
 

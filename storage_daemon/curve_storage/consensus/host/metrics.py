@@ -1,4 +1,7 @@
-"""Prometheus metrics of the consensus host."""
+"""Prometheus metrics of the consensus host.
+
+The *host* (`RaftHost`) runs all Raft groups of one chunkserver or metaserver. A damaged replica has no `raft`.
+"""
 
 from __future__ import annotations
 

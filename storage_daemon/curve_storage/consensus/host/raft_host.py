@@ -133,6 +133,7 @@ class RaftHost:
         self.syncing = False
         self._loop: asyncio.AbstractEventLoop
         self._transport: RaftTransport
+        # Rises with every start, so that peers can tell that the previous process and its leases are gone.
         self._incarnation = 0
         self._ticker = Ticker(clock, self.config.tick, self._due, self._on_tick)
         self._sync = log_sync(self._batch_done)
@@ -375,6 +376,7 @@ class RaftHost:
         self._transport.have_members_changed = True
 
     def prefetch(self, group: Group, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work`, for which the group's next entries wait before they are applied."""
         self.spawn(work, "prefetch").add_done_callback(partial(self._on_prefetched, group))
 
     def _on_prefetched(self, group: Group, task: asyncio.Task[None]) -> None:
@@ -384,6 +386,7 @@ class RaftHost:
             self.schedule()
 
     def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+        """Queue the messages that wait for a payload stored outside the WAL, and return those to send now."""
         return self._loader.hold_back(group, messages)
 
     # --- ConsensusHost -----------------------------------------------------------------------------------------------

@@ -1,4 +1,7 @@
-"""Preallocate and recycle write-ahead log segment files in the maintenance thread."""
+"""Preallocate and recycle write-ahead log segment files in the maintenance thread.
+
+After each job, `host.schedule` lets the Raft engine run, so that it can use the new file.
+"""
 
 from __future__ import annotations
 

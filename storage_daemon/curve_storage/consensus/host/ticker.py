@@ -1,4 +1,7 @@
-"""The host's single timer, which fires when something is due but at most once per tick interval."""
+"""A timer that fires when something is due, but at most once per tick interval.
+
+`raft_host`, which runs all Raft groups of a server, uses one for them all.
+"""
 
 from __future__ import annotations
 

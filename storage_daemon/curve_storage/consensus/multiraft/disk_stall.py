@@ -3,6 +3,8 @@
 All groups of a process share the write-ahead log, so the first leader that detects a slow disk (see `raft.slow_disk`)
 speaks for all of them. Each leader resigns if the other members form a quorum, and no member campaigns until the disk
 has kept up for a probation period.
+
+A group's `raft` is its *core*, which runs the Raft algorithm. It is None while the replica is damaged.
 """
 
 from __future__ import annotations

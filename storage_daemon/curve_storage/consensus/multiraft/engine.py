@@ -3,7 +3,7 @@
 Each group has a *core*, the `Raft` object, which performs no I/O and returns its output as a `Ready`. Inputs such as
 `step` and `propose` mark the group as *dirty*. The host then calls `flush`, which is the place to start reading. It
 sorts the output of the dirty groups into one WAL batch and one message list per peer, and applies committed entries.
-The host sends the messages, writes the batch, and calls `batch_done`.
+The host sends the messages, writes the batch, and calls `batch_done`. The *host* is the caller, which does all I/O.
 
 Each proposal or read carries an opaque token, which is passed back to the `EngineListener` exactly once (see
 `requests`). The WAL has tokens of its own, which it passes back to `batch_done` when their records are durable.

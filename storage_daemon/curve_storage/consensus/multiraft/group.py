@@ -1,4 +1,9 @@
-"""The engine's state for one local replica, and the listener to which the engine reports results."""
+"""The engine's state for one local replica, and the listener to which the engine reports results.
+
+The *engine* runs all Raft groups of one server. A state machine may offer it two helpers. `payloads` stores large
+payloads outside the WAL, and the `overwrite_gate` then holds back any command that could overwrite an uncommitted one.
+`prefetcher` reads from the disk in advance, so that applying an entry does not block the event loop.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +112,7 @@ class Group:
         self.checkpointing = False
         self.checkpointed_at = 0.0
         self.waiting_bytes = 0
-        """Bytes of unfinished proposals. They keep WAL segments in use unless they are small enough to be relocated."""
+        """Bytes of unfinished proposals. They keep old WAL segments in use, unless small enough to be copied out."""
 
     def take_proposals(self, raft: Raft) -> list[Proposal]:
         """Remove and return the queued proposals, up to the first one that must wait at the `overwrite_gate`."""

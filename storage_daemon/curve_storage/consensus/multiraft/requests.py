@@ -22,7 +22,7 @@ def propose_queued(group: Group, raft: Raft, listener: EngineListener, now: floa
     """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
     queue = group.take_proposals(raft)
     if not queue:
-        # They wait for a commit, after which the group is flushed again.
+        # They could overwrite an uncommitted payload (see `overwrite_gate`). The engine calls again after a commit.
         return
     try:
         index = raft.propose([(proposal.header, proposal.payload) for proposal in queue], now)

@@ -3,6 +3,9 @@
 The leader keeps accepting proposals until the target has all entries that existed when the transfer began. A target
 with a hung disk never gets that far, so it cannot block clients. Clients are refused only while the target receives the
 remaining entries and holds its election.
+
+The *lease* is the time after each message from the leader during which a voter refuses to help elect another. It lets
+the leader answer reads from its own state (*lease reads*).
 """
 
 from __future__ import annotations

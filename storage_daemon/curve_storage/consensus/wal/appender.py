@@ -140,7 +140,7 @@ class LogAppender:
         self._config = config
         self._salt = salt
         self._usable_size = config.segment_size - HEADER_SIZE
-        """The bytes of a segment that records may fill. The rest is kept for its seal."""
+        """The bytes of a segment that records may fill. The rest is kept for its *seal*, the closing record."""
         self.pool = SegmentPool(disk, config)
         self.groups: dict[int, GroupLog] = {}
         self.segments: list[WalSegment] = []

@@ -4,6 +4,7 @@ The WAL is a sequence of numbered *segments*, each in a preallocated file that i
 segment begins with a SEGMENT record and one STATE record for each Raft group, and every further write to it (a *batch*)
 begins with a BATCH record. A batch is written only when everything before it is durable, so an intact BATCH record
 proves that the data before it was synced. Bad data without such proof may be a write that a crash has *torn*.
+Records carry their segment's number and random *salt*, which tell them from stale ones in a recycled file.
 
 `scan` works in three steps: it sorts the files into live segments and free files, discards the newest segment if the
 crash tore its start, and replays the remaining segments in order (see `replay`).

@@ -79,7 +79,8 @@ class RecoveredLog:
         segments: The live segments, oldest first.
         free: The files that may be overwritten.
         damage: A description of each damaged place.
-        is_end_lost: Whether the last of `segments` is sealed, so that at least one newer segment has been lost.
+        is_end_lost: Whether the last of `segments` has a *seal*, the closing record that is written once the next
+            segment exists. At least one newer segment has then been lost.
         may_have_lost_groups: Whether a damaged place may have held all the records of a group that `groups` lacks.
     """
 

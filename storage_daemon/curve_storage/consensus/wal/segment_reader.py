@@ -28,7 +28,10 @@ WINDOW = MiB
 
 
 class SegmentIdentity(NamedTuple):
-    """The fields that all records of one segment share. They tell them from older records in a reused file."""
+    """The fields that all records of one segment share. They tell them from older records in a reused file.
+
+    `sequence` numbers the segments, and `salt` is random for each.
+    """
 
     sequence: int
     salt: int

@@ -43,6 +43,7 @@ from curve_storage.errors import AlreadyExists, NotFound
 
 
 def _random_salt() -> int:
+    """Return the number that all records of a new segment carry, which tells them from old ones in a reused file."""
     return int.from_bytes(os.urandom(4), "little")
 
 

@@ -65,6 +65,7 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
         if _BAD_CONDITIONS.get(each.type) == each.status and each.reason != "NoBackupTarget":
             yield _report_condition(each)
     for pod in objects.pods:
+        # Only Curve's own pods have a `component`.
         if pod.component and not pod.ready and pod.problem and state.time - pod.created > _STARTUP_SECONDS:
             evidence = f"pod {pod.name}: {pod.problem}"
             places = [pod.place] if pod.node else []

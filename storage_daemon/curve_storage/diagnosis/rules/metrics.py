@@ -68,7 +68,11 @@ def _claims_in(state: ClusterState, filesystem: str, node: str | None = None) ->
 
 
 def _find_conditions(state: ClusterState) -> dict[tuple[str, str], set[str]]:
-    """Return the claims whose data process is not healthy, by condition and node."""
+    """Return the claims whose data process is not healthy, by condition and node.
+
+    "stalled" means that I/O is blocked, and "fenced" that another node has taken the volume over. "broken" means that
+    the file system on the device has become read-only or has shut down.
+    """
     names = state.names_by_id()
     found: dict[tuple[str, str], set[str]] = defaultdict(set)
     for metric in ("curve_volume_condition", "curve_fs_mount_condition"):

@@ -5,6 +5,8 @@ two states of the cluster, `before` and `state`, because a short stall is normal
 
 A *replica set* stands for all copysets that have the same disks and the same health. It is *available* if they have a
 leader. `state.volumes_on` returns the names of the volumes with data in a replica set that passes the given test.
+
+`state.unknown` names the fields of the state that could not be read.
 """
 
 from __future__ import annotations
@@ -87,7 +89,8 @@ def _find_volumes_without_reason_to_wait(state: ClusterState, before: ClusterSta
     throttled_ids = {labels["volume"] for _, labels, rates in changes(before, state, metric) if rates.get(metric)}
     names_by_id = {}
     for volume in state.volumes:
-        # A volume that is in no replica set yet may be waiting for its first segment, and a shared one for ownership.
+        # A volume in no replica set (no `placement`) may be waiting for its first segment. On a `shared` one, which
+        # several nodes attach, a node may be waiting to become the writer.
         may_wait_for_mds = not volume.placement or volume.shared
         if not (may_wait_for_mds or volume.name in on_busy_disks or str(volume.id) in throttled_ids):
             names_by_id[str(volume.id)] = volume.name

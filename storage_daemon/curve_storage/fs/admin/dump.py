@@ -115,6 +115,7 @@ async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> i
         # The first pair records the version of the metadata format.
         count = 1
         spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
+        # `grant` is the MDS's reply to the request for access, which describes the file system.
         async with lifecycle.admin_access(cluster, name) as (grant, metadata):
             # Suspend garbage collection first, because it could delete exported objects while the export runs.
             if keep_seconds:

@@ -74,6 +74,7 @@ async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float
     try:
         async with asyncio.timeout(seconds), admin_access(cluster, name) as (grant, _):
             stores = grant.stores(cluster)
+            # An object server refuses the mount once an object with this name exists.
             marker = release_marker(mount)
             await gather_all([stores.client(each).put(marker, b"released") for each in _on_servers(grant.filesystem)])
     except CurveError as error:

@@ -166,7 +166,7 @@ class FilesystemCheck:
 
     Attributes:
         partitions: The exported partitions, by number.
-        table: The list of object stores, as it was just after the export.
+        table: The list of object stores, as it was just after the export. `table.active` has the IDs of those in use.
     """
 
     def __init__(self, kv_store: KvStore, metadata: RemoteMetadataClient, stores: StoreSet, read_data: bool) -> None:
@@ -278,7 +278,7 @@ class FilesystemCheck:
         if (cipher := self._stores.cipher_of(file_slice)) is not None:
             is_intact = cipher.decrypt(data, start, min(OBJECT_SIZE, file_slice.length - start)) is not None
         else:
-            # The slice has a checksum of 4 bytes for each piece. Compare those that belong to this object.
+            # The slice has a checksum of 4 bytes for every PIECE_SIZE bytes. Compare those that belong to this object.
             is_intact = file_slice.objects.checksums.startswith(encode_checksums(data), start // PIECE_SIZE * 4)
         return "" if is_intact else "is corrupt"
 

@@ -118,8 +118,8 @@ async def admin_access(
 ) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
     """Provide administrative access to a file system without mounting it. Raises NotFound or CurveError.
 
-    `session` is the ID of a maintenance session, or 0 for ordinary administrator commands. The contents of encrypted
-    files can be read and written only `with_key`.
+    `session` is the ID of a session that makes each command run exactly once (see `fs.maintenance.session`), or 0 for
+    ordinary administrator commands. The contents of encrypted files can be read and written only `with_key`.
     """
     access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name, with_key=with_key))
     async with _connect(cluster, access, session, with_key=with_key) as granted:

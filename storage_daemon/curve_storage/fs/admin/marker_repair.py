@@ -66,7 +66,8 @@ async def has_matching_data(check: fsck.FilesystemCheck, store_id: int) -> bool:
             fault = await check.diagnose(store_id, file_slice.objects.name(ino, 0), file_slice, block=0)
             if not fault:
                 return True
-            # A missing object does not count as a mismatch, because it may have been deleted since the export.
+            # A missing object does not count as a mismatch, because it may have been deleted since `open_check` copied
+            # the metadata.
             if fault != fsck.MISSING:
                 mismatches += 1
             if mismatches >= MAX_REPAIR_SAMPLES:

@@ -5,7 +5,8 @@ directories, including the quota directory itself; 0 means unlimited. All functi
 does not exist, InvalidArgument for an invalid name or limit, and CurveError if the cluster is unavailable.
 
 A quota directory lives in one partition of the file system. If that is not partition 0, which holds the root directory,
-the root has a *referral*, an entry that assigns the name to that partition (see `referrals`).
+the root has a *referral*, an entry that assigns the name to that partition (see `referrals`). A request goes to the
+partition of the inode number that is passed with it, and `partition_inos` has one such number for each partition.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ async def delete(cluster: Cluster, filesystem: str, name: str, *, to_trash: bool
     """
     async with admin_access(cluster, filesystem) as (_, metadata):
         quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
-        # With `restores`, a delayed duplicate cannot delete the directory again after a restore from the trash.
+        # `restores` counts its restores from the trash, so that a delayed duplicate cannot delete it again after one.
         if quota_dir is not None:
             await metadata.execute(
                 quota_dir.ino, DeleteQuotaDirectory(quota_dir.ino, _now(cluster), to_trash, quota_dir.restores)
@@ -160,7 +161,7 @@ async def list_partition(metadata: MetadataClient, ino: int) -> list[QuotaDirect
 async def list_records(metadata: MetadataClient, ino: int, *, removed: bool = False) -> list[QuotaDirectory]:
     """Return all quota directories in the partition of `ino`, including those in the trash or being restored.
 
-    With `removed`, return instead those that were permanently deleted, but to which space is still charged.
+    With `removed`, return instead those that were permanently deleted, but whose data still takes space.
     """
     found: list[QuotaDirectory] = []
     after = 0

@@ -140,6 +140,7 @@ class BackgroundTasks:
             reply = await self._metadata.query(inos[0], FindUnlinked(inos[first : first + MAX_PAGE_ITEMS]))
             if reply.unlinked:
                 await self._metadata.execute(inos[0], RenewSession(open_inos=reply.unlinked))
+                # `charged` has the unlinked files that count towards the quota until this mount closes them.
                 self._filesystem.unlinked.charged.update(reply.unlinked)
                 # The file may have been closed while the requests were in flight.
                 for ino in reply.unlinked:

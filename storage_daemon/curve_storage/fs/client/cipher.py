@@ -3,6 +3,9 @@
 Each slice, staged write, cached piece and saved FUSE request is one message. It has a random salt, from which HKDF
 derives a key that encrypts nothing else. A message is cut into units of ENCRYPTION_UNIT bytes, each with its number as
 the nonce and followed by its tag, so that a small read needs only one unit and the metadata holds only the salt.
+
+A *staged* write is one that waits on the node's disk for its upload. A *saved* request is an unanswered one that a data
+process leaves for its successor. A cached *piece* is a part of a file in the node's disk cache.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class Filesystem:
         handles: The open handles, which are stored on the node's disk for the next data process.
         files: The files that have handles, staged writes or requests in progress, by inode number.
         pages: Drops the kernel's cached pages when they are outdated.
-        unlinked: Keeps files that are unlinked but open charged to their quota.
+        unlinked: Keeps files that are unlinked but open *charged*, that is, counted in the usage of their quota.
         admission: Decides whether a write may be staged, given the quota and the space on the node's disk.
     """
 

@@ -150,7 +150,7 @@ class Compactor:
     ) -> CompactionTotals:
         """Compact a file, or all files below a directory, as thoroughly as if nothing were writing to them.
 
-        Raises CurveError.
+        A chunk with more than `threshold` slices counts as fragmented. Raises CurveError.
         """
         totals = CompactionTotals()
         async for inode in paths.walk_files(self._metadata, root):

@@ -2,7 +2,8 @@
 
 A *slice* is one written range of a file. Each has a sequence number, and where slices overlap, the highest number wins.
 A *hole* is a slice without data, which hides older data. An *inline* slice has its data in the metadata. A *window* is
-a run of slices that are consecutive in the history of their chunk.
+a run of slices that are consecutive in the history of their *chunk*, which here is 64 MiB of a file. A slice is
+*temporarily* inline if it ends beyond INLINE_LIMIT, and a compaction with `move_inline` moves it to the object store.
 
 A rewrite produces one slice for each contiguous range of data, and never fills a gap with zeros. The new slices take
 the highest sequence numbers of the removed ones, so that later writes stay on top. For example:

@@ -3,6 +3,9 @@
 Every removed name is one *entry*, and an *item* is an entry together with its path. A deleted quota directory is a
 single entry that stands for all its contents. To *purge* an entry is to delete it permanently.
 
+Each partition has its own trash. A request is routed to a partition by any inode number in it (`partition_ino`), and
+the ID of an entry encodes its partition as an inode number does.
+
 All functions raise CurveError if the cluster is unavailable.
 """
 

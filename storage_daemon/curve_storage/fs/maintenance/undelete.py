@@ -50,7 +50,8 @@ async def restore(
 ) -> RestoreReport:
     """Restore items from the trash, putting what was at `source` at `target`. Nothing is overwritten.
 
-    In `items`, a directory must precede its contents. `metadata` must belong to a maintenance session.
+    In `items`, a directory must precede its contents. `metadata` must belong to a *maintenance session*, an
+    administrator's connection that runs each command exactly once.
 
     Raises:
         AlreadyExists: The path of an item is taken, and `skip_existing` is not set. Nothing has been restored.

@@ -46,6 +46,7 @@ class View:
         """Yield the view's keys and values within the given sorted, disjoint key ranges, page by page."""
         while ranges:
             reply = await self._query(ranges[:MAX_PAGE_ITEMS])
+            # A long read must not make the caller's periodic loop count as hung.
             note_progress()
             yield reply.pairs
             if reply.has_more:

@@ -12,6 +12,8 @@ covers names, inodes and quotas, and `SpaceCheck` covers the space usage and the
   in a queue for its removal. The quota counts it only while a mount has it open (`open_unlinked`).
 - When a quota directory is permanently deleted, its record goes first and its inodes follow gradually, so fewer checks
   apply to them.
+- A snapshot's metadata is stored in *pages*. CAPTURED keys mark the slices that changed while it was being taken.
+- A *chunk* is a 64 MiB range of a file here, which no slice crosses. A slice's `seq` orders it among those of its file.
 """
 
 from __future__ import annotations

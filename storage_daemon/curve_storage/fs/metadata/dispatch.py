@@ -127,7 +127,7 @@ def run_admin_command(partition: Partition, command: Command) -> Reply:
         case SetStores():
             return stores.set_table(partition, command)
         case SetKeyRecord():
-            # A record begins with its version, so the greater one is the newer one.
+            # This is a copy of the file system's encrypted data key. It begins with its version, so `max` is the newer.
             partition.put(keys.KEY_RECORD, max(command.record, partition.get(keys.KEY_RECORD) or b""))
             return Reply()
         case HoldGarbage():

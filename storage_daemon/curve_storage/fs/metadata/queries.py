@@ -296,6 +296,7 @@ def _get_xattr(partition: Partition, query: GetXattr) -> XattrReply:
 def _list_directory(partition: Partition, query: ListDirectory) -> ListReply:
     reply = ListReply(inode=partition.inode(query.ino))
     size = 0
+    # POSITION keys hold the entries in the order of the listing. `query.after` is the last position already listed.
     start = keys.key(keys.POSITION, query.ino, query.after + 1)
     end = keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):

@@ -107,6 +107,7 @@ def _find_entries(partition: Partition, inos: set[int]) -> dict[int, tuple[int, 
     if not inos:
         return {}
     found = {}
+    # Each directory entry has a POSITION key, which consists of its parent and its position in the listing.
     for key, value in iter_pairs(partition, keys.POSITION):
         ino, name = keys.listed_entry(value)
         if ino in inos:

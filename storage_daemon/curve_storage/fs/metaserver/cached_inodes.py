@@ -18,7 +18,7 @@ from curve_storage.fs.metadata.commands import CommandOutcome
 from curve_storage.fs.metadata.partition import decode_inode
 
 MAX_HELD_INODES: Final = 32768
-"""A mount that receives more inodes than this in one generation counts as holding all inodes."""
+"""A mount that receives more inodes than this between two calls of `CachedInodes.age` counts as holding all inodes."""
 
 
 class Change:

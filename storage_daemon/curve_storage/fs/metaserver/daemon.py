@@ -53,12 +53,14 @@ class MetaServer:
         daemon.closing.callback(daemon.io.shutdown, cancel_futures=True)
         self.copysets = Copysets(config.data, machines, trash_retention=config.trash_retention)
         disk = DiskHealth(config.data, daemon.failed)
+        # This is not an object store. It reports the disk's capacity and health.
         store = MetaStore(config.data, self.copysets, disk, config.reserve, daemon.clock)
         await daemon.connect()
         await daemon.join(lambda: store.capacity)
         host = daemon.create_host(disk.failed, max_apply_entries=MAX_APPLY_ENTRIES)
         service = MetaService(host, self.copysets.by_group, store, daemon.cluster_clock)
         service.register(daemon.server)
+        # This tells an MDS whose metadata is being restored what each copyset contains.
         InventoryService(daemon, self.copysets.by_group, inventory.take_inventory).register()
         await daemon.replay(self.copysets)
         service.loading = False

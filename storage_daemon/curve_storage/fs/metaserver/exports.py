@@ -60,6 +60,7 @@ class ExportViews:
         prefix = keys.prefix(header.filesystem, header.partition)
         # The applied log index lets the client check that all of its pages come from the same instant.
         applied_pairs, _ = view.read_ranges([(keys.APPLIED, keys.prefix_end(keys.APPLIED))], _PAGE_BYTES)
+        # This key belongs to the replica itself, so it has no partition's prefix.
         own_keys = dict(applied_pairs)
         pairs, has_more = view.read_ranges([(prefix + start, prefix + end) for start, end in query.ranges], _PAGE_BYTES)
         return ViewReply(

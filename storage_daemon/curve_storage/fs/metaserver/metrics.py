@@ -63,7 +63,8 @@ class DeletionBacklogCollector(ScrapeCollector):
 class ServerCollector(ScrapeCollector):
     """Exports Prometheus metrics for the metaserver's disk, its answered requests and its cache invalidations.
 
-    The counts are kept in dictionaries, which is cheaper than updating Prometheus counters.
+    The counts are kept in dictionaries, which is cheaper than updating Prometheus counters. The keys of `answered` are
+    (file system ID, partition, "command" or "query").
     """
 
     def __init__(

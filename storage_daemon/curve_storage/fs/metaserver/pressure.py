@@ -54,7 +54,7 @@ def directory_limit(used: int, pressure: int) -> int:
 
 
 def when_full(command: Command) -> WhenFull:
-    """Return what happens to a command while a disk is full: it runs, waits, fails or is declined."""
+    """Return what happens to a command while a disk is full: it runs, waits, fails or (a lease) is not granted."""
     # SetXattr without a value removes the attribute, which frees space.
     is_removal = isinstance(command, SetXattr) and command.value is None
     return WhenFull.RUN if is_removal else command.traits.when_full

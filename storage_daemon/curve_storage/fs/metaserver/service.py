@@ -115,6 +115,7 @@ class MetaService:
             raise StoreReadOnly(
                 "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
+        # The command asks for a lease, without which the mount can continue, so an empty reply refuses it.
         if verdict is Verdict.DECLINE:
             request.reply(b"", encode(Reply()))
             return

@@ -8,6 +8,8 @@ The database has no write-ahead log of its own. A *checkpoint* flushes it to the
 the later commands again. While the disk is full, the changes of committed commands are *deferred*: they are kept in
 memory, on top of the database. Commands and queries read through them, but whatever reads the database directly must
 call `write_deferred` first.
+
+`head` is always the `RequestHeader`, which names the file system, the partition and the sender's session.
 """
 
 from __future__ import annotations

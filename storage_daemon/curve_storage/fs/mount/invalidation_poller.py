@@ -113,7 +113,8 @@ class InvalidationPoller:
         # The number is 0 if the poll has ended without an invalidation.
         if reply.number:
             state.number = reply.number
-            # Both lists contain inode numbers. `invalidate` removes each one from this set when it is done with it.
+            # `invalidate` removes each inode number from this set when it is done with it.
+            # `attributes` are the changed inodes, and `names` those whose cached names may no longer be valid.
             remaining = {*reply.attributes, *reply.names}
             invalidation = self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))
             state.tasks[invalidation] = remaining

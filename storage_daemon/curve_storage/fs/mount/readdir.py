@@ -51,6 +51,7 @@ class DirectoryReader:
         _, after, buffer_size = abi.IO_IN_START.unpack_from(body)
         if after >= _END_OF_LISTING:
             return b""
+        # This records when the request began (`since`), and whether its reply may be cached.
         caching = self._cache.begin(request)
         recent_entries = self._listings.find(ino, after, limit=buffer_size // abi.DIRENT.size)
         if recent_entries is not None:

@@ -39,7 +39,10 @@ def attributes(inode: Inode, timeout: float) -> bytes:
 
 
 def entry(inode: Inode, name_timeout: float, timeout: float, links: int = 0) -> bytes:
-    """Encode a name and its attributes, each with its timeout in seconds. `links` is added to the link count."""
+    """Encode a name and its attributes, each with its timeout in seconds.
+
+    `links` is added to the link count. O_TMPFILE needs 1, because the kernel decrements the count of such a file.
+    """
     head = abi.ENTRY_OUT_HEAD.pack(
         inode.ino, 0, int(name_timeout), int(timeout), int(name_timeout % 1 * _SECOND), int(timeout % 1 * _SECOND)
     )

@@ -26,7 +26,10 @@ class MetadataCacheSummary(msgspec.Struct):
 
 
 class UnsentSummary(msgspec.Struct):
-    """The bytes that wait in staging files, and the seconds since the last write to the oldest of those files."""
+    """The *staged* writes, which wait in files on the node's disk for their upload to the object store.
+
+    `age` is the seconds since the last write to the oldest of those files.
+    """
 
     bytes: int = 0
     age: float = 0.0

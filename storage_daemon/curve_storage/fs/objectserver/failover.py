@@ -72,6 +72,8 @@ class FailoverBackend:
 
     It combines three sources: `_store` is this server's own state (STANDBY, OPENING, SERVING or DAMAGED), `_attachment`
     is what the MDS says about the volume, and `_holder_health` is what a standby's probes say about the holder.
+    A `Term` is the open volume and store during one period as the holder. `unreachable` lists the volume's offsets at
+    which the holder's I/O is stalled and its test reads fail.
 
     Args:
         channels: Creates a pool of connections that present a cluster token.

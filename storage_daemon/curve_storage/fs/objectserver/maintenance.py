@@ -1,4 +1,8 @@
-"""Take a volume away from its object servers, in order to check or rebuild its index."""
+"""Take a volume away from its object servers, in order to check or rebuild its index of objects.
+
+A volume's *holder* is the node or component to which it is attached, and which alone may write to it. Attaching it to
+another holder raises its *epoch*, which fences the previous one.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 A tree is a sequence of items that rebuilds it when they are applied in order. Items refer to inodes by an index, which
 counts the `TreeInode` items from 0 for the top directory, so they do not depend on inode numbers.
+The items are stored on the metaservers in numbered batches, called *pages*.
 """
 
 from __future__ import annotations

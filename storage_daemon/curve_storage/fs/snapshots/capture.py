@@ -66,7 +66,7 @@ async def create(
 ) -> Snapshot:
     """Take a snapshot of the quota directory `source`, or with None of the file system. An existing one is returned.
 
-    With `for_backup`, it is taken even at the limit; see `snapshot_space.check_limit`.
+    With `for_backup`, a higher limit applies to the space that snapshots hold; see `snapshot_space.check_limit`.
 
     Raises:
         SnapshotSpaceFull: The quota directory's snapshots hold too much, or a metaserver has no room for another one.
@@ -190,7 +190,7 @@ class _Attempt:
                 raise Aborted("a partition was added while the snapshot was being taken")
             tree.pages = page - tree.first_page
             self._snapshot.trees.append(tree)
-        # The pages have their own references now, so release the slices that were kept since step 1.
+        # The pages have their references now, so release the slices kept since step 1. `drop` would delete the pages.
         await cleanup.end_capture(self._metadata, view.partition, self._snapshot.id, drop=False)
 
     async def _list_sources(self, view: View) -> list[QuotaDirectory]:

@@ -3,6 +3,8 @@
 A snapshot is a sequence of *items*, such as inodes and slices. A *slice* is one written range of a file. Its data is
 either *inline*, in the metadata, or in objects of OBJECT_SIZE bytes, called *blocks*.
 An item's `index` numbers its file within the snapshot, from 0 for the top directory.
+
+A `session` has the clients with which a tool or service, rather than a mount, uses one file system.
 """
 
 from __future__ import annotations

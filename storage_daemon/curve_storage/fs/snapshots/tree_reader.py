@@ -158,6 +158,7 @@ class TreeReader:
     def _add_inode(self, inode: Inode, parent: int, name: bytes) -> TreeInode:
         index = self._tree.inodes
         self._tree.inodes += 1
+        # This is what the inode takes from a quota: its allocated space and its extended attributes.
         self._tree.usage.bytes += inode.charged_bytes
         if inode.is_directory:
             self._directories.append((inode.ino, index))

@@ -61,8 +61,8 @@ class TotalsExchange:
             for number, reading in self._readings.items()
             if number != self._number and now - reading.read_at <= _TOTALS_TTL
         }
-        # If the full store has just refused a tenant's objects, that tenant's trash may be purged. A partition
-        # remembers such a refusal only briefly, so it is reported again even if nothing has changed.
+        # If the full store has just refused the objects of a tenant (usually a namespace), its trash may be purged. A
+        # partition remembers such a refusal only briefly, so it is reported again even if nothing has changed.
         has_refusals = any(each.refused_tenants for each in others.values())
         if (others != self._reported or has_refusals) and len(metadata.partition_inos) > 1:
             await metadata.execute(self._partition_ino, ReportPartitions(others))

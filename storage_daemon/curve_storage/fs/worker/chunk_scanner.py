@@ -152,7 +152,7 @@ class ChunkScanner:
         inode = (await self._metadata.query(changed.ino, PeekInode(changed.ino))).inode
         if inode is None:
             return True
-        # The file is deleted, and garbage collection will free all of it.
+        # The file has no name, is not open and is not in the trash, so garbage collection will free all of it.
         if not (inode.links or inode.open_unlinked or inode.trash_links):
             self._skip_for_now(changed, conditions)
         # A mount with a lease on the file changes it locally. Loading the slices would make it give the lease back and

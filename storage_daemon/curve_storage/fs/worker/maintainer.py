@@ -118,6 +118,7 @@ class Maintainer:
             _Task("trash", _POLL_INTERVAL, self._reclaimer.expire_trash),
             _Task("compaction", _POLL_INTERVAL, self._scanner.scan),
             _Task("orphans", SESSION_TTL, self._reclaimer.collect_orphans),
+            # This deletes the half-filled directories of restores whose sessions have ended.
             _Task("restores", RENEW_INTERVAL, lambda: cleanup.abort_restores(metadata, partition_ino)),
             _Task("tiering", _POLL_INTERVAL, lambda: self._stores.move_cold_files(partition_ino)),
         ]

@@ -9,7 +9,9 @@ The *state* of stored data is the reason for which it is kept:
     held      Only snapshots (`usage.held`) or clones (`usage.lent`) still refer to it.
 
 The *claim* gauges describe one quota directory each, and have labels that name its PVC. In them, "held" is the whole
-cost of the directory's snapshots, and "allocated" is all other data and metadata that is charged to it.
+cost of the directory's snapshots, and "allocated" is all other data and metadata that is stored for it.
+
+A store's *phase* is open, draining (its objects are being copied to another store), moved (all are copied) or removed.
 """
 
 from __future__ import annotations

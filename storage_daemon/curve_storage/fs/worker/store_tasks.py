@@ -8,6 +8,8 @@ The table is stored on the metaservers, and the MDS has a copy. A drained store 
 being copied) through MOVED (the originals stay until every mount knows of the copies) to REMOVED.
 
 Each partition has its own `StoreTasks` for tiering. Only that of the first partition runs `drain` and `measure`.
+
+`session` has the worker's clients for the metadata and the stores. `partition_ino` is any inode number in a partition.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Role-based authorization of gRPC calls to the MDS.
 
 The role comes from the caller's TLS certificate. A method that `RULES` does not grant to a role is reserved for
-administrators.
+administrators. A *node* is a workload node, a *server* is a storage daemon such as a chunkserver or an object server,
+and a *viewer* only reads.
 
 The handlers restrict access further. A node can use only what was attached or published to it (`attachment.check_node`,
 `Mounts.open`), and a server can use only the volumes of object servers (`check_server`).

@@ -1,6 +1,6 @@
 """The base of the gRPC services: each call runs in the current leadership term or fails with NotLeader.
 
-A term is the period during which this instance leads the MDS (metadata service). `LeaderTerm` holds the services that
+A term is the period during which this instance is the MDS leader. `LeaderTerm` holds the services that
 exist for that period. After a change of leader or a restore, etcd may hold outdated metadata, so most calls first wait
 until the chunkservers have confirmed that it is current.
 """
@@ -53,7 +53,7 @@ def calling_node() -> str:
 
 
 async def record_facts(term: LeaderTerm, volumes: Iterable[int], context: Context[Any, Any]) -> None:
-    """Copy the metadata of volumes to the chunkservers, so that their latest changes survive a loss of etcd.
+    """Copy the metadata (*facts*) of volumes to the chunkservers, so that the latest changes survive a loss of etcd.
 
     Raises Unavailable if no copyset has committed the copy in time.
     """

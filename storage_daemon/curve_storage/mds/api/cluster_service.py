@@ -14,7 +14,8 @@ that it is current. A call gets its term in one of three ways:
 - `_term_for_client` also fails with a retryable error if etcd is empty, so that nodes wait for a restore.
 
 A *restore* here is one of the metadata. In the replies, an *operator* is a scheduler's running operation on a copyset,
-and has nothing to do with the Kubernetes operator.
+and has nothing to do with the Kubernetes operator. A volume is *broken* if its node reports that its I/O fails until it
+is mounted again. The CSI controller reads those reports.
 """
 
 from __future__ import annotations
@@ -225,6 +226,7 @@ class ScheduleService(Service, rpc.ScheduleServicer):
         return pb.Empty()
 
     async def RapidLeader(self, request: pb.RapidLeaderRequest, context: Context[Any, Any]) -> pb.Empty:
+        # Balance the pool's Raft leaders now, without the usual limit on concurrent transfers.
         self._leadership.term().scheduler_loop.rapid_leader(request.pool_id)
         return pb.Empty()
 

@@ -150,6 +150,7 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         )
 
     async def Administer(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:
+        """Give access to a file system without a mount, for administration and maintenance."""
         term = await self._confirmed_term(context)
         return build_access(term, term.filesystems.find(request.name), with_key=request.with_key)
 

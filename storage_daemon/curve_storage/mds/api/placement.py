@@ -17,7 +17,10 @@ from curve_storage.proto import mds_pb2 as pb
 
 
 async def describe_placement(context: MdsContext, volumes_at_risk: Iterable[int]) -> pb.PlacementReply:
-    """Build the GetPlacement reply. Other calls are served in between, because a large cluster takes a while."""
+    """Build the GetPlacement reply. Other calls are served in between, because a large cluster takes a while.
+
+    `volumes_at_risk` are those whose snapshots block their writes, or will once their disks are a little fuller.
+    """
     reply = pb.PlacementReply(volumes_at_risk=volumes_at_risk)
     positions = await _add_replica_sets(context, reply)
 
@@ -43,6 +46,7 @@ async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> di
     suspects = set(find_suspect_copysets(context.tables, monitor, now))
     # The key is the pool, the members, the healthy members, and whether the copyset is available.
     groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
+    # The number of zones that each copyset of a pool must span.
     zones = {pool.id: pool.zones for pool in context.tables.pools.values()}
     async for key, record in cooperatively(list(context.tables.copysets.items()), 200):
         members = healthy = tuple(sorted(record.members))

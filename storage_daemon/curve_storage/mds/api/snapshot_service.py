@@ -91,8 +91,8 @@ async def _volume_reply(term: LeaderTerm, entry: EntryRecord, context: Context[A
 def _decode_replication(message: mds_pb2.Holder) -> ReplicationHolder | None:
     """Return the replication that a request names as the volume's holder, or None if it names no holder.
 
-    A volume at a standby site is attached to its replication, which names itself in order to take snapshots of the
-    volume or to roll it back nevertheless. No other kind of holder has that right.
+    A volume at a standby site is attached to its replication as if that were a node, which makes it the *holder* and
+    keeps others from changing the volume. It names itself to take snapshots or roll back. No other holder may do so.
     """
     holder = holder_messages.decode(message)
     if holder is None or isinstance(holder, ReplicationHolder):

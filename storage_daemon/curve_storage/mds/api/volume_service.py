@@ -123,7 +123,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                     # The request has only the path. Of the volumes that were deleted from it, the latest comes first.
                     volume = term.namespace.find_with_deleted(path, entry_id=0)[0]
                 await term.facts.try_to_record(volume)
-                # The volume is charged for all its segments until it has been measured.
+                # Until it is measured, all its segments count against the pool as if they were full.
                 await term.meter.measure(volume)
 
         await self._run(context, delete)

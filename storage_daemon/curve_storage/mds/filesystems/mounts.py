@@ -5,6 +5,9 @@ caller's certificate, or "" for an administrator.
 
 A restore of the metadata recreates the records of recent mounts from the metaservers, which know neither their nodes
 nor their paths. Such a record stays incomplete until the mount *claims* it, the next time that it renews its token.
+
+An encrypted file system has a *data key*, which is stored encrypted with a *master key* from the keyring. To *adopt* a
+file system that a restore has found on the metaservers is to give it a name and an object store.
 """
 
 from __future__ import annotations

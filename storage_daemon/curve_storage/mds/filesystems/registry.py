@@ -9,7 +9,8 @@ wrapped with a master key (`state.key_records`). Partition 0 stores a copy, so t
 
 `record.store` is the file system's first object store, in which the names of its objects begin with `record.prefix`.
 Stores that were added later are listed in the *store table*, of which the MDS has only a copy. The last
-`record.pending_partitions` of its partitions are reserved: they have a copyset, but may not be formatted yet.
+`record.pending_partitions` of its partitions are reserved: they have a copyset, but a client may still have to
+*format* them, that is, create their initial state on the metaservers.
 
 A restore of the metadata gives a file system that was created after the backup only a *finding*, a notice for the
 administrator. It gets its record when `adopt` supplies its name and store.

@@ -1,4 +1,8 @@
-"""Health checks that turn the survey of all copysets into reasons."""
+"""Health checks that turn the survey of all copysets into *reasons*, the messages on why the cluster is unhealthy.
+
+The *survey* groups the unhealthy copysets by their problem. A reason's first argument is its stable code, for which
+`remedy` returns the advice. A `critical` reason makes the cluster unavailable instead of degraded.
+"""
 
 from __future__ import annotations
 

@@ -91,6 +91,7 @@ def _find_affected(
     """
     if faulty.issuperset(context.tables.pool_copysets.get(pool.id, ())):
         return volumes
+    # `copysets_with_layers` are those that hold a segment of the volume or of one of its snapshots.
     return [each for each in volumes if faulty.intersection(context.tables.copysets_with_layers(each.id))]
 
 

@@ -1,4 +1,7 @@
-"""The result of a health check, and how its message names objects."""
+"""The result of a health check, and how its message names objects.
+
+A `ChunkServerRecord` also describes a metaserver, and an `EntryRecord` here is a volume.
+"""
 
 from __future__ import annotations
 

@@ -28,6 +28,7 @@ from curve_storage.model.pool_names import local_pool_name, split_pool_name
 
 def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     """Return the copysets that chunkservers report but that are missing from the restored metadata."""
+    # `holders` has, for each copyset, the chunkservers that report a replica of it.
     reported = (key for key, chunkservers in monitor.holders.items() if chunkservers)
     return sorted(key for key in reported if key not in tables.copysets and key[0] not in tables.deleted_pools)
 

@@ -58,7 +58,8 @@ _POLL_INTERVAL = 0.25
 class RestoreProcedure:
     """Brings metadata that was restored from a backup up to date with the copysets.
 
-    `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader.
+    `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader. `version_guard` has the
+    `latest` version of the metadata that any chunkserver has seen.
     """
 
     def __init__(
@@ -89,12 +90,16 @@ class RestoreProcedure:
         return self._context.tables.restore is not None
 
     async def load(self, cluster: ClusterRecord, pairs: Mapping[str, bytes] | None, marker: RestoreRecord) -> None:
-        """Begin a restore with `load_backup.load`. This ends the term, and the next leader runs the other steps."""
+        """Begin a restore: replace the metadata with a backup's key-value `pairs`, or keep it if they are None.
+
+        This ends the term. `marker` is stored too, and makes the next leader run the steps of the restore.
+        """
         self.status = str(load_backup.interrupted_error())
         await load_backup.load(self._context, cluster, pairs, marker)
 
     async def run(self) -> None:
         """Run the restore, retrying after errors, until it is complete or the term ends."""
+        # `refusal` is set once this MDS must no longer serve its records.
         while self.running and self._context.state.refusal is None:
             try:
                 await self.run_once()

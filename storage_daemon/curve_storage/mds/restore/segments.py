@@ -13,6 +13,9 @@ because a rollback replaces all of them. Each index is handled on its own:
 2. Let `segment_assignment` decide for each whether it belongs to the volume, only to its snapshots (it is *held*), or
    to nothing (it is *freed*).
 3. Compare the resulting records with the old ones.
+
+A volume's *entry* is its record. Its `sn` is higher than the numbers of all its snapshots, and a segment is in no
+snapshot with a number below the segment's `born`.
 """
 
 from __future__ import annotations

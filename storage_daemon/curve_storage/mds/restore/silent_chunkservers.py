@@ -58,6 +58,7 @@ def _find_reported(monitor: ClusterMonitor) -> set[int]:
 
 def _chunkservers_of(tables: Tables, pool: PoolRecord) -> set[int]:
     """Return the chunkservers that are in use and registered for a pool, and those that hold one of its copysets."""
+    # `place` is the kind and name of a pool, and `admin` is the state that an administrator has given the disk.
     registered = {
         each.id for each in tables.chunkservers.values() if each.place == pool.place and each.admin != RETIRED
     }

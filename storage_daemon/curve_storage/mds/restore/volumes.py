@@ -2,7 +2,7 @@
 
 This is part of a metadata restore, in which `tables` begins with the contents of a backup of etcd that may be outdated.
 A volume's *facts* are the copy of its records that a few copysets, its *homes*, keep. Its *traces* are all that the
-copysets have reported about it, including those facts.
+copysets have reported about it, including those facts. `traces.found` has its segments that lack a trusted record.
 
 The facts take precedence over the backup, even over a later change that the backup has. Nothing can have relied on a
 change that never reached the homes, and an earlier restore of another backup may have continued without it.

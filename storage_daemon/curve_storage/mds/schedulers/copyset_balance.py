@@ -9,6 +9,9 @@ deleted its replica yet, and cannot join again until it has.
 A disk's *share* is the bytes that it would hold if the pool were full, which is its capacity unless the rules for zones
 leave a part unusable, as in a zone that is much larger than the others. Its *load* is its number of copysets, and its
 *quota* is the load that corresponds to its share.
+
+A copyset's `lost` members have a missing or corrupt replica. `view.failed_attempts` counts failed moves by copyset and
+target.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ eligible disks, `_Rank` decides. A disk that is too small is never chosen, becau
 
 A *learner* is a joining member that has received data but does not vote. A *stale holder* is a former member that has
 not deleted its replica yet, and cannot join until it has.
+
+A `place` identifies a pool. For each disk, `view.load` counts its replicas, and `view.copying` those being copied to
+it. `node.per_copyset` is their average size, and `node.size_of` estimates one copyset's from its allocated chunks.
 """
 
 from __future__ import annotations

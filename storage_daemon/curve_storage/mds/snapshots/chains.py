@@ -64,7 +64,8 @@ def needs_flattening(tables: Tables, entry: EntryRecord) -> bool:
 def has_space_to_flatten(ledger: SpaceLedger, entry: EntryRecord) -> bool:
     """Return whether a volume may take the extra space that flattening needs.
 
-    An existing volume always may, because it is charged its full size already.
+    A volume's *charge* is what it counts against its pool. An existing volume always may, because it is charged its
+    full size already. The `parent` of a deleted one is `TRASH_ID`.
 
     A deleted volume can be in a chain too, because its snapshots outlive it and can still be cloned. It is charged only
     what it stores, so flattening increases its charge. That is allowed while its tenant's deleted volumes together

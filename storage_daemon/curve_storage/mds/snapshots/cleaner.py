@@ -6,8 +6,8 @@ The work on one volume has these steps, each of which can enable the next:
 2. Release the *hidden* snapshots, which users have deleted, as far as the clones that share their data allow.
 3. Send the *cut*, the volume's list of snapshots, to its copysets. They drop the data of a snapshot that is missing
    from it. A cut is outstanding while `sent_cut_version` differs from `cut_version`.
-4. *Retire* the segments that a rollback has replaced, or all if the volume was deleted permanently. This discards their
-   data, except for what snapshots include.
+4. *Retire* the segments that a rollback has replaced (*held* ones), or all if the volume was deleted permanently
+   (*purged*). This discards their data, except for what snapshots include.
 5. Continue to *flatten* the volume, which copies the data that it shares with its source.
 
 A permanently deleted volume that nothing needs any more is *removable*, and is left to the garbage collector.

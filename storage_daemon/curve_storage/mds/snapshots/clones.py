@@ -137,8 +137,8 @@ class Clones:
         source_size = (snapshot or source).size
         size = self._check_target(target, source, source_size)
         names = paths.split_new(target.path)
-        # The clone of a deleted volume takes over the charge for the data that it shares, so the pool needs no new
-        # space for these `inherited` bytes.
+        # The data of a deleted source already counts against the pool. The clone takes over these `inherited` bytes,
+        # so the pool needs no new space for them.
         inherited = self._space.ledger.inheritance(volume, source_size)
         with self._space.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
             self._admit(source, sn, target.path)

@@ -5,6 +5,7 @@ call the nodes. `flush` instead leaves a request, the volume host picks it up wi
 
 A *host* is the ID of a machine. `EntryRecord.hosts` lists the machines that have written to the volume during its
 present attachment, so `hosts[-1]` is the current writer, and the list is empty if there has been none.
+An *entry* is the volume's record, and its `holder` is the node or component to which the volume is attached.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ start with the snapshot's contents. The segments that a rollback replaces are *h
 them.
 
 The operation takes effect when `EntryRecord.pending_clone` is committed. No client can open the volume until `complete`
-has carried it out. Every step can be repeated, which the snapshot cleaner does after a crash or an error.
+has carried it out. Every step can be repeated, which a background task does after a crash or an error.
 
 `sn` is a snapshot number. A volume's own `sn` is the number that its writes carry, and is above those of all its
 snapshots. A segment belongs to the snapshots from the number at which it was `born` until the one at which it `died`.
@@ -42,7 +42,10 @@ from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.snapshots import CloneRequest
 
 SEGMENTS_PER_ROUND = 256
-"""How many segments are cloned or retired at a time. This bounds the work of one command on a chunkserver."""
+"""How many segments are cloned or retired at a time. This bounds the work of one command on a chunkserver.
+
+To *retire* a segment is to discard the data that no snapshot includes.
+"""
 
 
 async def with_pending_clone(context: MdsContext, entry: EntryRecord, snapshot: SnapshotRecord) -> EntryRecord:

@@ -124,7 +124,8 @@ class Snapshots:
 
         Snapshots of several volumes form a *group* with this name, as does a single one with `group`. A name must be
         unique only within its volume, except that of a group or with `unique_name`, which no other volume may use.
-        For volumes at a standby site, `holder` is the replication to which all of them are attached.
+        For volumes at a standby site, `holder` is the replication that has attached them in place of a node, to be
+        their only writer.
 
         Raises:
             AlreadyExists: The name must be unique, and other snapshots have it.

@@ -5,7 +5,7 @@ Taking it therefore means raising the volume's number to s + 1, and telling the 
 
 The copysets are told with a *cut*: a message with the volume's `sn` and its list of snapshots. A copyset keeps the cut
 with the highest version. The volume's cut is *pending* while its `sent_cut_version` is behind its `cut_version`, and is
-then sent in the background.
+then sent in the background. It goes to `copysets_with_layers`: all that hold a segment of the volume or its snapshots.
 
 For example, a volume has snapshot 900 and is to get snapshot 1000:
 

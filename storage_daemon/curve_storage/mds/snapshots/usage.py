@@ -1,7 +1,8 @@
 """Measure how much space each volume and its snapshots take, by asking the copysets.
 
-The results go to the *ledger*, which charges the space of each pool to its volumes. A deleted volume is charged an
-*estimate* until it has been measured again.
+The results go to the *ledger*, which records each volume's *charge*: the bytes that count against its pool's capacity.
+A deleted volume is charged an *estimate* until it has been measured again. A *layer* is a file with the blocks of a
+chunk that were written after a snapshot or to a clone.
 
 Each run also updates the *reserve*: the list of the volumes that store so much for their snapshots that they are
 *blocked* from taking more space on nearly full disks.
@@ -171,6 +172,7 @@ class SpaceMeter:
         if record is not None and context.monitor.is_available(record, context.clock.monotonic()):
             # Volume 0 asks for all volumes of the copyset.
             meta = msgspec.msgpack.encode(VolumeRequest(group_id(*key), 0))
+            # These seconds are added to the timeout.
             work = self._tables.chunks_in[key] * _SECONDS_PER_CHUNK
             with suppress(CurveError):
                 return await self._caller.request(key, MessageType.USAGE, meta, _TIMEOUT_SECONDS, work=work)

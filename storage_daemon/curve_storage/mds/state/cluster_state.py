@@ -86,6 +86,7 @@ class ClusterState:
         return count
 
     async def _read_records(self) -> int:
+        # `marker` is the key of the record that exists during a restore of the metadata.
         marker = RestoreRecord(id=0).key
         prefixes = [PREFIX]
         if any([key == marker and is_partial_backup(value) async for key, value in self._store.load(marker)]):
@@ -207,6 +208,7 @@ class ClusterState:
         time would use up the batch and cost a write to etcd. `minimum` applies to every call that passes it, and is for
         a caller that needs this particular ID to be at least that high.
         """
+        # The counter "entry" numbers the volumes and their directories.
         start = FIRST_ENTRY_ID if name == "entry" else 1
         if floor and name not in self._floored:
             self._floored.add(name)

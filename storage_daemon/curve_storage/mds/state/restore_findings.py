@@ -1,6 +1,10 @@
 """The findings of a restore: messages about what an administrator must review.
 
-The cluster is degraded until each finding is accepted with `curve metadata accept`.
+A restore loads a metadata backup, and recovers newer changes from the copysets. It *skips* those that do not answer if
+the administrator allows that. *Facts* are the copy of a volume's records that its copysets keep.
+
+These findings are records in etcd, unlike those of `curve doctor`. The cluster is degraded until each is accepted with
+`curve metadata accept`.
 """
 
 from __future__ import annotations
@@ -110,6 +114,7 @@ def filesystem_found(
     *,
     encrypted: bool = False,
 ) -> FindingRecord:
+    """Return the finding for a file system that only the metaservers know, with their copy of its stores and key."""
     text = (
         f"file system {filesystem} was created after the backup; its name and object store are unknown. To keep it: "
         f"curve metadata adopt-fs {shell_word(filesystem)} NAME --store STORE. To remove it, adopt it and then run "

@@ -96,6 +96,7 @@ class VolumeSegments(Mapping[int, SegmentRecord]):
             self._examined = 0
         placement = _pack_placement(record.pool, record.copysets)
         self._packed[record.index] = _IDENTITY.pack(record.first_chunk, record.born) + placement
+        # `newer` holds the fields that a newer version has stored in the record.
         if record.newer is not msgspec.UNSET:
             self._newer[record.index] = record
         elif self._newer:

@@ -33,7 +33,9 @@ class HeartbeatResult:
     """The reply to a heartbeat, before its conversion to protobuf."""
 
     orders: list[Order] = field(default_factory=list)
+    """Instructions about copysets, such as to create a replica, change the members or transfer the leadership."""
     addresses: dict[int, str] = field(default_factory=dict)
+    """The addresses of the chunkserver's peers by ID, or nothing if it has them already."""
     want_full: bool = False
     retired: bool = False
     quiet: float = 0.0

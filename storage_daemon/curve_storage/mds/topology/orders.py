@@ -23,7 +23,11 @@ from curve_storage.mds.view.reports import ReplicaReport
 
 
 class OrderKind(Enum):
-    """What a chunkserver is ordered to do with a copyset. The values match `CopysetOrder.Kind` in mds.proto."""
+    """What a chunkserver is ordered to do with a copyset. The values match `CopysetOrder.Kind` in mds.proto.
+
+    REMOVE_REPLICA deletes the local replica of a former member, and DELETE_COPYSET that of a deleted pool. The `_PEER`
+    orders change the membership, and go to the leader.
+    """
 
     CREATE = 0
     REMOVE_REPLICA = 1

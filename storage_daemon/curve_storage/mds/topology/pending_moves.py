@@ -1,5 +1,8 @@
 """Detect replica moves to a chunkserver that are not recorded yet. Such a chunkserver must not be retired.
 
+To *retire* a drained chunkserver is to remove it from the cluster. `context.tables` has the records from etcd,
+`monitor` what heartbeats have reported, and `operations` the moves that this MDS is running.
+
 A copyset's record gets a new member only when the membership change has finished. A chunkserver that is empty according
 to the records may therefore already have a vote that the copyset needs, and retirement is permanent. A *full report* is
 a heartbeat that lists all replicas of its sender.

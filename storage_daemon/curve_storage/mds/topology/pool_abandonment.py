@@ -120,6 +120,7 @@ class PoolAbandonment:
                 cause = check_abandonable(context, pool)
                 if pool.deleted:
                     return
+                # This is step 1. `complete` means that all of the pool's copysets are stored.
                 pool = replace(pool, complete=False, deleting=True, abandoned=True)
                 await context.state.commit(pool)
             context.on_event("pool_abandoned", {"pool": name, "id": pool.id, "why": cause})
@@ -139,6 +140,7 @@ async def _remove_volume(context: MdsContext, namespace: Namespace, volume: int)
     async with context.locks.hold(volume):
         if (entry := tables.entries.get(volume)) is None:
             return
+        # The status DELETING is what marks the volume as purged.
         entry = replace(namespace.as_trashed(entry, tables.path(entry)), status=DELETING, holder=None)
         await context.state.commit(replace(entry, sources=(), pending_clone=None, pending_restore=None))
         await _delete(context, [*tables.snapshots_of(volume), *tables.sessions.get(volume, {}).values()])

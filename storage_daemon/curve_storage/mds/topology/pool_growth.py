@@ -101,6 +101,7 @@ class PoolGrowth:
         """Add copysets to one pool, and return their number. `disk_ids` are its active disks."""
         context = self._context
         now = context.clock.monotonic()
+        # A pool is not open while it is being created or deleted.
         if not self._pools.is_open(pool) or self._count_missing(pool, len(disk_ids)) <= 0:
             return 0
         active = [build_chunkserver_view(context.tables, context.monitor, each, now) for each in disk_ids]
@@ -133,6 +134,7 @@ class PoolGrowth:
     def _count_missing(self, pool: PoolRecord, disk_count: int) -> int:
         """Return how many more copysets a pool should have with this number of disks."""
         per_disk = copysets_per_disk(self._context.config, pool.place)
+        # `requested_scatter` is the number of other disks with which each disk should share copysets, or 0.
         wanted = placement.copyset_count(disk_count, pool.replicas, per_disk, pool.requested_scatter)
         return min(wanted, MAX_COPYSETS) - pool.copysets
 

@@ -54,6 +54,7 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         warmed_up=monitor.is_warmed_up(chunkserver, now),
         free=beat.capacity - beat.used if beat.capacity else None,
         capacity=beat.capacity or record.capacity or None,
+        # The average bytes of one replica on this disk.
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
         chunks=tables.chunks_on.get(chunkserver, 0),
         failed=disk is DiskState.ERROR,

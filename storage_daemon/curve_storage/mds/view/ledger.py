@@ -245,6 +245,8 @@ class SpaceLedger:
             charge = charge_existing(entry.size, usage, snapshot_need, has_clones=any(self._clones_of(entry.id)))
         # Until measured, a deleted volume is charged as if all its segments were full, so `retained` is unknown.
         is_estimate = is_deleted and charge.charged > 0 and self._measurements.is_awaited(entry)
+        # `held` is what the volume stores only for its snapshots, and `limit` is the most that this should be.
+        # `reclaimable` is the part of `charged` that purging the trash would free.
         return Account(
             pool=entry.pool,
             tenant=tenant_of(entry.owner, entry.labels),

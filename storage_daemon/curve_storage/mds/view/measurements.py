@@ -3,6 +3,10 @@
 A measurement is *current* unless the volume has been deleted, or recovered from the trash, since it began. A new MDS
 leader has no measurements at all. `entry.sources` lists the (volume, snapshot number) pairs whose data a volume reads,
 as a clone or after a rollback.
+
+A `VolumeUsage` is in bytes. `stored` is the size of the volume's own files: `allocated` for its present contents, plus
+`held` for its snapshots alone. `unshared` is the part of `stored` that no snapshot or clone includes, and `shared` is
+what it reads from each other volume. `tables.allocated`, in contrast, is the full size of its segments.
 """
 
 from __future__ import annotations

@@ -121,7 +121,8 @@ class CopysetView:
         lost: Members whose replica is missing or corrupt.
         stale_holders: Chunkservers that still hold a replica although they are not members.
         learners: Chunkservers that are joining, or were joining when a membership change was interrupted.
-        unreached: Members that should not lead, because a client cannot reach them, or they are halted or lagging.
+        unreached: Members that should not lead, because a client cannot reach them, they are lagging, or they have
+            halted at a log entry that only a newer version understands.
         chunks: The number of chunks allocated to volumes, whether written or not.
         replicas, zones: The numbers of replicas and of zones that its pool requires.
         changing: Its leader reports a membership change in progress.

@@ -1,7 +1,10 @@
 """Choose the deleted volumes to purge from the trash when space is needed.
 
 Each *tenant* (the namespace of a volume's PVC, or else its owner) is guaranteed a *share* of the trash, which the
-requests of other tenants cannot purge. The amounts come from the `ledger`.
+requests of other tenants cannot purge. To *purge* a volume is to delete it permanently.
+
+The `ledger` has an *account* for each volume. `charged` is the pool's space that counts as taken by it, which for a
+deleted volume is only what it stores. `reclaimable` is the part of that which purging the trash would free.
 """
 
 from __future__ import annotations

@@ -86,6 +86,7 @@ class FactHomes:
         chunkserver has seen. An MDS with outdated metadata must not overwrite newer facts.
         """
         record = self._tables.copysets.get(key)
+        # `is_lost_local`: the copyset is in a local pool, and its only replica is lost.
         if record is None or self._context.is_lost_local(key):
             return False
         return self._context.monitor.is_available(record, self._context.clock.monotonic())

@@ -83,7 +83,7 @@ class VolumeGarbageCollector:
 
     async def _remove_volume(self, entry: EntryRecord) -> None:
         tables = self._context.tables
-        # The lock waits for the snapshot cleaner, which may be changing these records.
+        # The lock waits for the background task that cleans up after snapshots, which may be changing these records.
         async with self._context.locks.hold(entry.id):
             segments = tables.segments_of(entry.id).copy()
             freed = [each for each in tables.freed.values() if each.volume == entry.id]

@@ -485,13 +485,16 @@ class Namespace:
         """Reserve the space by which a volume's charge rises when it leaves the trash.
 
         In the trash, a volume is charged only what it stores. Afterwards it is charged its full size, plus what it
-        stores only for its snapshots (`held`).
+        stores only for its snapshots (`held`). The difference is `growth`.
+
+        If the recovered volume is a clone of a deleted volume, it takes over the charge for data that it reads from
+        that source. The source's charge falls by as much (`inherited`), so the pool needs only `growth - inherited`.
         """
         account = self._space.ledger.account(entry.id)
         assert account is not None
         growth = max(0, entry.size + account.held - account.charged)
-        # A clone takes over the charge for what it shares with deleted volumes, so those bytes need no new space.
         inherited = self._space.ledger.inheritance_on_recovery(entry)
+        # A full pool makes room by purging volumes in the trash. `recovered` exempts this one.
         return self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id)
 
     async def purge(self, older_than_ms: int) -> int:

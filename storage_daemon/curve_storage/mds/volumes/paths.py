@@ -1,4 +1,4 @@
-"""Validate volume paths, snapshot names and sizes."""
+"""Validate volume paths, snapshot names and sizes. Paths name volumes in the MDS's own directory tree."""
 
 from __future__ import annotations
 

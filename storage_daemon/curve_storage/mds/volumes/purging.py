@@ -8,6 +8,8 @@ as free. The mark is then committed here. Volumes are chosen for three reasons:
 - A request needs their space, which `PoolSpace` handles.
 - Disks are nearly full.
 - The trash has so many segments that their metadata takes too much memory.
+
+The *ledger* is the account of the space that each volume takes. *Reclaimable* is what purging the trash would free.
 """
 
 from __future__ import annotations

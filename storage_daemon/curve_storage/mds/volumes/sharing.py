@@ -121,5 +121,8 @@ def _with_attachments(entry: EntryRecord, shared: dict[str, SharedAttachment], n
 
 
 def _with_new_epoch(entry: EntryRecord, next_epoch: int) -> EntryRecord:
-    """Start an epoch that has had no writer yet (`generation`), and accept no older one (`attach_epoch`)."""
+    """Start an epoch that has had no writer yet (`generation` is 0).
+
+    `attach_epoch` is the oldest epoch that clients may still present, and 0 means that only the current one counts.
+    """
     return replace(entry, epoch=next_epoch, generation=0, attach_epoch=0)

@@ -1,4 +1,7 @@
-"""Track whether the server's disk is healthy, full or failed."""
+"""Track whether the server's disk is healthy, full or failed.
+
+The *store* here is the data directory of a chunkserver or metaserver, and not an object store.
+"""
 
 from __future__ import annotations
 

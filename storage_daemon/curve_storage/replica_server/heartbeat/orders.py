@@ -106,7 +106,7 @@ class OrderExecutor:
         self._tasks.spawn(self._remove(group))
 
     async def _remove(self, group: int) -> None:
-        """Stop a replica and move it to the trash, without any further check."""
+        """Stop a replica and move its directory to this disk's own trash, without any further check."""
         try:
             await self._copysets.remove(group, self._host)
         except DiskFailed as error:

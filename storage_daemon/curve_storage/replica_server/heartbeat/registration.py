@@ -47,6 +47,7 @@ async def register(
     """
     request = mds_pb2.RegisterChunkServerRequest(
         uuid=identity.uuid,
+        # The MDS issued the secret with the ID, and it proves that this server has that disk. A new disk has none.
         secret=identity.secret,
         chunkserver_id=identity.chunkserver_id,
         address=address,
@@ -59,6 +60,7 @@ async def register(
         version=__version__,
         kind=kind,
         kept_ms=kept_ms,
+        # The highest feature level that this version supports.
         level=LEVEL,
         mark=mds_pb2.MetadataMark(cluster_id=identity.cluster_id, term=mark.term, stamp=mark.stamp),
     )

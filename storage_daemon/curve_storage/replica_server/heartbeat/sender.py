@@ -13,6 +13,8 @@ Two values in a heartbeat reveal that one side has been reverted to an older cop
 
 `Copysets` lists the replicas on the disk. Those in `by_group` are in service. Those in `newer` need a newer release;
 the Raft host runs them without applying entries. Those in `damaged` are not run, and are reported as corrupt.
+
+An *order* is an instruction of the MDS for a copyset, such as to change its members or transfer its leadership.
 """
 
 from __future__ import annotations
@@ -255,6 +257,7 @@ class HeartbeatSender:
         changes = []
         for status in statuses:
             unreached = self.unreached(status)
+            # These voters lack committed entries and have stopped making progress.
             behind = self._lagging_voters.update(status, now)
             size = self.replica_size(status.group) if status.role is Role.LEADER else None
             signatures[status.group] = reports.signature(status, unreached, behind, size)

@@ -232,10 +232,12 @@ class _Request:
         rows = [
             {
                 "UUID": task.id,
+                # 0 for a clone, 1 for a recovery.
                 "TaskType": int(bool(task.target.replaces)),
                 "User": task.user,
                 "File": task.target.path,
                 "Src": _source_of(task),
+                # 0 if the source is a volume, 1 if it is a backup.
                 "FileType": int(task.kind == "restore"),
                 "IsLazy": task.kind == "clone" or task.instant,
                 "NextStep": _NEXT_STEP.get("flatten" if _status_of(task) == _META_INSTALLED else task.step, _END_STEP),

@@ -1,6 +1,7 @@
 """The HTTP server of the REST interface. It authenticates a request and passes it to the active instance.
 
-It serves one GET request per connection, and limits the size, duration and number of connections.
+The interface is that of the original Curve's snapshotclone service (see `rest_actions`). The server serves one GET
+request per connection, and limits the size, duration and number of connections.
 """
 
 from __future__ import annotations

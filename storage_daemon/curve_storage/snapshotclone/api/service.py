@@ -19,6 +19,7 @@ from curve_storage.snapshotclone.tasks.messages import error_message, task_state
 from curve_storage.units import CHUNK_SIZE, MiB
 
 PAGE_BYTES = MiB
+"""The size at which a reply of `List` is cut off, so that the caller asks for the next page."""
 
 
 def _check_caller(context: Any, subject: str, *also_allowed: caller_identity.Caller) -> None:

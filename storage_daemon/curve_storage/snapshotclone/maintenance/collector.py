@@ -271,6 +271,7 @@ async def _fingerprint(objects: Mapping[str, int]) -> bytes:
     """Return a hash, in any order, of the names and sizes of all objects except those that the collector writes."""
     total = 0
     async for name, size in cooperatively(objects.items()):
+        # These are name prefixes. A DAMAGED object records that the verification has found a pack damaged.
         if not name.startswith((MARKS, DAMAGED)):
             total ^= int.from_bytes(hashlib.sha256(f"{name} {size}".encode()).digest())
     return total.to_bytes(32)

@@ -118,6 +118,7 @@ class MetadataSchedule(ScrapeCollector):
                     await metadata_backup.fetch(context.mds, file)
                     keys |= await self._list_needed_keys()
                     await asyncio.to_thread(_verify, file)
+                    # The sealer encrypts the backup, with a key that the MDS accepts.
                     sealer = await context.get_accepted_sealer()
                     self.newest = await self.store.upload(file, sealer, cluster_id, serial, created_ms, keys)
                     self.error = None

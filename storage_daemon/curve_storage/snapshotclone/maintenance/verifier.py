@@ -37,6 +37,7 @@ class Arc(NamedTuple):
 async def verify_series(context: TermContext, series: Series, due: Arc) -> None:
     """Read the packs that are due or seem to be damaged, and store the verdict on the backups of the series."""
     damaged_packs: set[bytes] = set()
+    # One merged index has the packs of all encrypted backups, and another those of all plain ones.
     for index in series.merged_indexes.values():
         damaged_packs |= await _find_damaged_packs(context, series, index, due)
     damaged_backups = await _find_backups_using(context, series, damaged_packs) if damaged_packs else []
@@ -53,6 +54,7 @@ async def _find_damaged_packs(context: TermContext, series: Series, index: Index
         if not (due.has(pack) or pack in suspect):
             continue
         await asyncio.sleep(context.rate_limit.take(length, context.clock.monotonic()))
+        # The existence of an object with this name is what marks the pack as damaged.
         damage_marker = DAMAGED + pack_name(pack)
         if not await repository.verify_pack(index, pack):
             damaged.add(pack)
@@ -66,6 +68,7 @@ async def _find_damaged_packs(context: TermContext, series: Series, index: Index
 async def _find_backups_using(context: TermContext, series: Series, packs: set[bytes]) -> list[str]:
     """Return the IDs of the backups that use any of these packs. That takes reading each one's own index again."""
     found = []
+    # The keys of `created_ms` are the IDs of all complete and readable backups.
     for backup_id in series.created_ms:
         with suppress(NotFound):
             index = await context.repository.read_index(backup_id)

@@ -14,7 +14,7 @@ from curve_storage.snapshotclone.replication.format import Damage, Offer, State
 
 @dataclass(frozen=True)
 class TakePoint:
-    """The action that takes a new recovery point, which is a snapshot of all volumes of the replication."""
+    """Take a new recovery point, whose `PointId` gets this `number`."""
 
     number: int
 
@@ -33,7 +33,7 @@ class Send:
 
 @dataclass(frozen=True)
 class Publish:
-    """Write the site's state to the store."""
+    """Write the site's `State`, which is what it tells the other site, to the store."""
 
     state: State
 
@@ -54,7 +54,7 @@ class DeletePoints:
 
 @dataclass(frozen=True)
 class Demote:
-    """The action that detaches the volumes from their nodes, takes a final recovery point, and becomes a standby."""
+    """Detach the volumes from their nodes, take a final recovery point with this `number`, and become a standby."""
 
     number: int
 
@@ -84,7 +84,7 @@ class Promote:
 
 @dataclass(frozen=True)
 class Release:
-    """The action that detaches the volumes from the replication, so that nodes can attach them."""
+    """Let nodes attach the volumes. At a standby, the replication itself has them attached, in place of a node."""
 
 
 @dataclass(frozen=True)

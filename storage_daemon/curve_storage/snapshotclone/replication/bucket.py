@@ -9,6 +9,9 @@ A replication sends *recovery points*, which are snapshots of all its volumes at
 The store cannot fence a *deposed* instance of this service, which has lost its leadership, so its writes may still
 arrive. The *sealer* encrypts and authenticates objects. Its key is used only once the MDS has *accepted* it as the
 active one, because any other may have leaked or may be discarded.
+
+`within` limits the time of a request to the store. UNREADABLE are the errors for an object that is corrupt, is too new
+or needs another key.
 """
 
 from __future__ import annotations

@@ -82,7 +82,10 @@ def _is_uploaded(needed: Send | None, uploaded: Offer | None) -> bool:
 
 
 def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
-    """Return the points to delete, which are normally those before the newest common one (rule 1)."""
+    """Return the points to delete, which are normally those before the newest common one (rule 1).
+
+    `busy_points` are spared, because full copies or backups are reading them.
+    """
     own = site.state
     common = find_common(site.state, peer)
     points = sorted(own.points)

@@ -2,7 +2,7 @@
 
 Each site writes one `State`, which lists its recovery points (snapshots of all volumes at one instant). To send a
 point, it uploads the changed blocks as `Changes` objects, and then announces them with an `Offer` in its state.
-`decide` describes the protocol.
+The module `decide` describes the protocol. A `PointId` is the same at both sites, and sorts by its rising `number`.
 
 To *seal* an object is to add a checksum or, with a keyring, to encrypt and authenticate it. Whoever can write to the
 store can forge a plain object, so every field that is read from there has limits.

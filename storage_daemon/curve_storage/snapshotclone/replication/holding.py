@@ -5,7 +5,7 @@ replication, so no node can use them. Their holder also says what they contain, 
 
     Empty       Only zeros.
     AtPoint     Exactly the data of a recovery point.
-    Receiving   The other site's changes, which it calls an *offer*, up to some offset.
+    Receiving   An *offer*, which is a point that the other site has uploaded, up to some offset.
     Reverting   Anything, while it is being returned to a point.
 
 A volume is marked before it is written to. The MDS changes a holder only for a request that names the previous one. It
@@ -13,7 +13,7 @@ then issues a new *epoch*, and writes with an older one are rejected. The mark t
 this service that has lost its leadership is still running. `confirm_leadership` before a request stops such an
 instance, because the MDS does not check who leads.
 
-A *member* is a volume's entry in the replication's record.
+`local` has this site's record and volumes of the replication. A *member* is a volume's entry in that record.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
 
 
 def make_receiving(offer: str, offset: int) -> Receiving:
-    """Return a unique marker which says that a standby volume has received the changes of `offer` up to `offset`."""
+    """Return a unique value for `mark`, which says that a standby volume has received `offer` up to `offset`."""
     # The random part changes the holder even if an attempt starts at the same offset, which fences the previous one.
     return Receiving(offer, offset, secrets.token_hex(4))
 

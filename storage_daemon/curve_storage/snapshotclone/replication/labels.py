@@ -25,7 +25,10 @@ class _Label(NamedTuple):
 
 
 def label_of(record: Record, member: Member) -> str:
-    """Return the label value with which a volume carries a copy of the replication's settings and of its own entry."""
+    """Return the label value with which a volume carries a copy of the replication's settings and of its own member.
+
+    The member's `description` is left out, so only the stored record can supply it after a restore.
+    """
     return msgspec.json.encode((record.settings, replace(member, description="")), order="sorted").decode()
 
 

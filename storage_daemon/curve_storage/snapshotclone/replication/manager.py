@@ -9,6 +9,9 @@ in the labels of the volumes (see `labels`).
 
 A member that *has left* is no longer replicated, but stays in the record until its points are deleted. A deletion only
 marks the record. The runner does the work and then sets `is_removed`, after which the name is free again.
+
+`runner.local` has the record, the volumes and the points at this site. At a standby site, the MDS has the replication
+as the *holder* of each volume, instead of a node.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ which `local.content` returns. It is `Empty`, `AtPoint` of a recovery point, or 
 
 To *retire* a standby volume is to stop replicating it. Its member is marked with `has_left`, and the volume is released
 for ordinary use. It is then *retained*, which means that the status lists it until a user deletes it.
+
+An `OfferedVolume` describes a volume in a point that the other site has uploaded. Its `key` is the user's name for it.
 """
 
 from __future__ import annotations

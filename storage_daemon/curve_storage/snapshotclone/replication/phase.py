@@ -5,6 +5,9 @@
 
 A *point* is a snapshot of all volumes at one instant. A site's *head* is its newest complete point, and the record's
 `last_point` is the newest one that has reached the standby. An *offer* is a point that was uploaded for the other site.
+
+At a standby, the volumes are attached to the replication as if it were a node (`is_held`), so that no node can write to
+them. `full_keys` are the user's names for the volumes that a transfer copies in full.
 """
 
 from __future__ import annotations

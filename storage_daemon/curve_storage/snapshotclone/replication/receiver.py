@@ -7,6 +7,9 @@ identifies it at both sites, and its *member* is its entry in this site's record
 The changes of each volume travel as a chain of objects. Each is named after the offset at which it starts, and says
 where the next one does. The receiver *marks* each volume at the MDS with what it contains: nothing (`Empty`), a point
 (`AtPoint`), or an offer's changes up to some offset. A later attempt continues from that mark.
+
+From `Transfer` come `_local`, the replication's record, volumes and points at this site, and `_bucket`, the objects in
+the backup target. An object is handled while holding a *slot*, which limits the memory that all replications use.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ class Receiver(Transfer):
                 "the changes from the other site do not match the volumes of the recovery point that they are based on",
                 todo="Check who can write to the store",
             )
+        # A volume's `key` is the user's name for it.
         self.full_keys = [each.key for each in offer.volumes if each.is_full]
         # Volumes that are no longer offered leave the replication. Those of this site's newest point stay until the new
         # one is complete, because a failover needs them.
@@ -77,7 +81,6 @@ class Receiver(Transfer):
         # An earlier attempt that has made progress has prepared the volume already.
         if (offset := holding.find_progress(local, member, offer.id)) is None:
             if not is_replacing:
-                # All replications share the slots, which limit the memory in use.
                 async with self._bucket.store.hold_slot(self._state):
                     await reverting.revert(local, member, base)
             offset = 0
@@ -102,6 +105,7 @@ class Receiver(Transfer):
                             await holding.mark(self._local, member, holding.make_receiving(offer.id, offset))
                         raise
                     size = sum(len(each.data) for each in changes.extents)
+                    # Count the bytes towards the rate limit, which delays the next slots.
                     self._bucket.store.charge(size)
                     await blocks.write(volume, changes.extents)
                     if is_replacing:

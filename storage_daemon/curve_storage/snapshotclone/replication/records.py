@@ -24,6 +24,7 @@ from curve_storage.snapshotclone.replication.format import Role
 PREFIX = "replication/"
 """The start of the names of the records among the service's states in etcd."""
 VOLUME_LABEL = "snapshotclone.replication"
+"""The label that marks a volume as a member of a replication."""
 ROLES: dict[int, Role] = {pb.ROLE_PRIMARY: "primary", pb.ROLE_STANDBY: "standby"}
 _REMEMBERED_POINTS = 8
 
@@ -69,6 +70,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A local volume of a replication.
 
     Attributes:
+        description: Text from the caller, which is passed to the other site as it is.
         is_listed: A request has named it since the last change of role. Only such a member leaves when a request omits
             it. After a promotion, the caller can thus name the volumes one by one, as their PVCs become bound.
         has_left: It is no longer replicated, and is remembered until its points are deleted.

@@ -1,6 +1,7 @@
 """Validate a request to configure a replication, and apply it to the replication's record. This module performs no I/O.
 
 The *record* has the settings, and a *member* for each volume. A volume's *key* is the name that the user gives it.
+`record.active` has the members that have not left. `request.standby` has the settings of the standby site's volumes.
 
 A *forced* change of role does not wait for the other site or for the applications, and may lose writes. A request asks
 for it by quoting the current *force token*, which then changes, so that repeating the request forces nothing.

@@ -6,6 +6,8 @@ replication. Its UID identifies it at both sites, and stays the same if the stan
 The MDS records what each standby volume contains. `holding.mark` changes that, and `local.content` reads it. A
 volume is marked as `Reverting` before the first write, and as `AtPoint` or `Empty` after the last one. A volume is
 *held* while it is attached to this replication, and has such a mark only then.
+
+`point.label` has the point's ID and time, and `point.snapshots` its snapshots by UID. `sn` is a snapshot's number.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ _REVERTED_CHUNKS = 16384
 
 
 async def preserve(local: LocalVolumes, point: Point) -> None:
-    """Revert the volumes to a recovery point, and keep that content in snapshots that only a user deletes."""
+    """Revert the volumes to a recovery point, and keep that content in snapshots that only a user deletes.
+
+    These *diverged* snapshots save the writes that a forced change of role gives up, which the other site may lack.
+    """
     await return_to(local, point)
     # Leave out the volumes that could not be reverted because they are not part of the point.
     if members := [each for each in local.record.active.values() if local.content(each) == AtPoint(point.label.id)]:
@@ -139,6 +144,7 @@ async def _list_changes(local: LocalVolumes, member: Member, base_sn: int) -> As
     changes in memory, so a large volume is handled in rounds of `_REVERTED_CHUNKS`.
     """
     offset = 0
+    # This label marks the snapshots that the replication deletes itself.
     labels = {SITE_LABEL: local.record.settings.id}
     while True:
         name = f"replication-{local.name}-revert-{secrets.token_hex(4)}"

@@ -8,6 +8,8 @@ A *point* is a snapshot of all volumes at one instant. A site's *head* is its ne
 - A *forced* promotion is a failover. It continues from the head without waiting for the peer.
 - A *forced* demotion does not wait for the applications. A point whose writes the peer may lack is *unsafe*. The
   demotion *preserves* it in snapshots that only a user deletes, after which the volumes may be overwritten.
+
+An *offer* is a point that the peer has uploaded. `EndForce` clears a forced request that is finished or impossible.
 """
 
 from __future__ import annotations
@@ -48,7 +50,8 @@ def _change_primary(site: Site, peer: State | None) -> Action | None:
     """Return a primary's next step towards its desired role, or None."""
     if site.desired_role == "standby" and (site.is_forced or not site.is_in_use):
         return Demote(next_number(site, peer))
-    # After a promotion, or a demotion that was called off, the volumes are still attached to the replication.
+    # After a promotion, or a demotion that was called off, the replication still holds the volumes in place of a node,
+    # so that no node can write to them. `Release` lets nodes attach them again.
     if site.is_held:
         return Release()
     return EndForce() if site.is_forced else None

@@ -150,7 +150,9 @@ class Runner:
             desired_role=record.settings.desired_role,
             is_forced=record.settings.is_forced,
             is_deleting=record.settings.is_deleting,
+            # The points that full copies or backups are reading.
             busy_points=site_facts.find_busy_points(local),
+            # The replication *holds* a volume, as at a standby, so that no node can write to it.
             is_held=any(map(local.is_held, record.members)),
             is_in_use=any(map(is_in_use, volumes)),
             is_at_head=site_facts.is_at_newest_point(local),
@@ -174,10 +176,12 @@ class Runner:
         return State(
             id=settings.id,
             role=settings.role,
+            # Each promotion raises the term, so that two primaries can tell which was promoted last.
             term=settings.term,
             last_number=record.last_number,
             points=tuple(sorted(local.points)),
             incomplete=local.incomplete.label.id if local.incomplete else None,
+            # The points that a forced change of role has given up; see `actions.Preserve` below.
             preserved=settings.preserved,
             # The peer lets its newest point be overwritten only if this site names it. Points that the peer may have
             # are therefore still named after their deletion.
@@ -335,6 +339,7 @@ class Runner:
                 await local.save(local.record.with_settings(is_forced=False))
             case actions.Promote(point, term):
                 await self._promote(point, term)
+            # Stop holding the volumes, so that nodes can write to them.
             case actions.Release():
                 await holding.release(local, local.record.members)
             case actions.Remove():

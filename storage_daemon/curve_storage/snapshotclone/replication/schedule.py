@@ -1,7 +1,7 @@
 """Decide when a site takes its next recovery point, and when it next reads the other site's state.
 
-The other site is the *peer*. Its state is in the backup target, and S3 bills for requests, so a site polls often only
-while it expects an answer.
+The other site is the *peer*. Each site publishes a `State`, with its role and interval, in the backup target. S3 bills
+for requests, so a site polls often only while it expects an answer.
 """
 
 from __future__ import annotations

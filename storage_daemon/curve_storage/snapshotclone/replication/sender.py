@@ -138,6 +138,7 @@ class Sender(Transfer):
         if not (size := upload.reusable.get(name)):
             # All replications share the slots, which limit the memory in use, and a rate limit.
             async with self._bucket.store.hold_slot(self._state):
+                # Count these bytes towards the rate limit, which delays later transfers.
                 self._bucket.store.charge(batch.size)
                 size = await self._bucket.write_changes(name, Changes(batch.end, await blocks.read(reader, batch)))
             self._on_progress()

@@ -2,6 +2,9 @@
 
 A *point* is a recovery point: a snapshot of all volumes at one instant. A site's *head* is its newest complete point.
 The two sites communicate by publishing their `State` in the backup target.
+
+A volume is *held* if the MDS has attached it to the replication instead of a node. Only the replication can then write
+to it, to apply the other site's changes. A standby's volumes are held.
 """
 
 from __future__ import annotations
@@ -23,11 +26,12 @@ class Site:
         is_forced: The user has requested a change of role that does not wait for the other site or the applications.
         is_deleting: The deletion of the replication has been requested.
         busy_points: The points that full copies or backups are reading.
-        is_held: A volume is attached to the replication, so that no node can write to it. Those of a standby are.
-        is_in_use: A node or a client has a volume.
-        is_at_head: Its volumes are attached to the replication, and equal its head.
+        is_held: At least one of its volumes is held.
+        is_in_use: At least one of its volumes is attached to, or opened by, something other than the replication.
+        is_at_head: Its volumes are held, and equal its head.
         is_demotion_interrupted: A demotion has taken the volumes from their nodes, but has not taken its final point.
-        has_lost_volume: Its newest point has lost some of its snapshots, so the head is an older point.
+        has_lost_volume: At a standby, the newest point was complete once, but a volume has been lost together with its
+            snapshot. The remaining snapshots of that point have newer data than the head.
         is_empty: It has no volumes.
         is_due: It is time for the next point.
         is_short_of_space: Its points take space that applications need.

@@ -41,8 +41,10 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
         desired_role=_ROLES[site.desired_role],
         phase=phase,
         message=printable(message or str(runner.error or "")),
+        # A caller passes this token back to force a change of role. It works only once.
         force_token=record.settings.force_token,
         interval_seconds=interval_source.interval_seconds,
+        # The age of the newest point that has reached the standby or, without one, of the replication.
         age_seconds=runner.age_seconds,
         description=record.description if with_descriptions else "",
         peer_cluster_id=runner.bucket.peer,

@@ -76,7 +76,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         source: The backup that the task writes or reads. For a copy or clone, it describes only the source volume.
         step: The step to run next.
-        cursor: All chunks before this index have been transferred. A verification counts pages instead.
+        cursor: All chunks before this index have been transferred. A verification counts pages instead, the parts
+            of a backup that list its data.
         temporary_snapshot: Whether the task takes a snapshot of its own.
         snapshot: The name of the existing file system snapshot that the task backs up, or of a snapshot that the CSI
             driver has taken in advance (reserved) to serve as its temporary one.

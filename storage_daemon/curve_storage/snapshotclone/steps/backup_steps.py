@@ -32,7 +32,7 @@ _MAX_LOST_UPLOADS = 3
 """A backup fails once it has found this many times that the store has lost what it had uploaded."""
 
 Source = Callable[[TaskRun, Uploader], Awaitable[None]]
-"""Adds all pages of a task's snapshot to an uploader."""
+"""Adds the whole content of a task's snapshot to an uploader."""
 TakeTurn = Callable[[], Awaitable[None]]
 """Frees the backup's upload slot if it has one, and waits for another, so that waiting backups get their turn."""
 
@@ -116,6 +116,7 @@ async def _repack(source: Source, run: TaskRun, index: Index, retired_packs: set
 
 
 async def _write_index(run: TaskRun, index: Index) -> None:
+    # The sealer encrypts the index. This raises if the MDS does not accept its key, which may have leaked.
     sealer = await run.context.get_accepted_sealer()
     # Saving fails in a deposed instance, which therefore stops here in each attempt. Its late write would bring back a
     # backup that was deleted since.

@@ -40,6 +40,8 @@ _fetched = metrics.counter("curve_snapshotclone_fetched_bytes_total", "Data rest
 class Fetcher:
     """Serves the waiting reads of one volume. Reads of the same piece share one download.
 
+    `context` is shared by all tasks of the service. Its `fetches` limits the urgent downloads of all volumes together.
+
     Attributes:
         fetched_at: When each recently fetched piece was restored, by its number. Forgetting one only costs a download.
     """
@@ -115,6 +117,7 @@ class Fetcher:
 
     async def _download(self, numbers: list[int]) -> Losses:
         try:
+            # A read is waiting, so the rate limit adds no delay.
             async with self._fetch_slots, self._context.fetches.hold(self._fetch_state, get_delay=lambda: 0.0):
                 losses = await self._restorer.restore(numbers)
         finally:

@@ -139,6 +139,7 @@ class TransferSlots:
         if state.is_urgent:
             self._urgent[key] = state
         else:
+            # `idle`, like `note_progress` below, keeps an enclosing `repeat` loop from being reported as hung.
             with idle():
                 await self._give_way()
         try:

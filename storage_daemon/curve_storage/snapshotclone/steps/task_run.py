@@ -5,7 +5,7 @@ A *task* is the record in etcd of a backup, restore or copy, which runs as a seq
 
 - Each transfer of a chunk needs a *transfer slot*, and is subject to the rate limit.
 - A backup needs an *upload slot* for as long as it buffers data. It holds the slot for one *turn*, which ends when it
-  records its progress in the backup target as a *checkpoint*.
+  records its progress in the backup target as a *checkpoint*. A few *spare* slots are only for stuck backups.
 
 A backup or copy reads from a snapshot. Unless the request names one, the task has a *temporary* snapshot, which it
 deletes afterwards. The CSI driver may have taken (*reserved*) that snapshot in advance.

@@ -1,7 +1,8 @@
 """Divide the snapshot of a block volume into the pages and pieces of a backup, and read those pieces.
 
-Pages and pieces lie at fixed offsets. Each has an *identity*, which changes whenever its content may have changed, and
-is known without reading it. The uploader reads only what has another identity than in the previous backup.
+A *piece* is PIECE_BYTES of the volume, and a *page* groups the pieces of VOLUME_PAGE_BYTES. Both lie at fixed offsets.
+Each has an *identity*, which changes whenever its content may have changed, and is known without reading it. The
+uploader reads only what has another identity than in the previous backup.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ def _describe_page(key: int, chunks: list[ChunkChange]) -> SourcePage[int]:
 
 
 def _identity_of(chunk: ChunkChange) -> bytes:
-    # Without a stamp, equal versions may differ in content. A random identity makes the backup read the chunk.
+    # Equal versions mean equal data, unless the cluster's disks were reverted in between. The random `stamp` tells
+    # those cases apart. If it is unknown, a random identity makes the backup read the chunk.
     stamp = chunk.stamp or secrets.token_bytes(16)
     return _IDENTITY.pack(chunk.index, chunk.chunk_id, chunk.version) + stamp
 

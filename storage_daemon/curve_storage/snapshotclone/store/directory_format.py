@@ -1,8 +1,9 @@
 """The items that describe a directory tree in a backup, and their encoding. See docs/development/formats.md.
 
-The backup of a directory has two streams of pieces. Its metadata pieces list the items: inodes, further names, extended
-attributes and extents. Its data pieces hold the bytes of all extents, in the same order. No item refers to an inode
-number or an object, so a backup cannot name anything outside the directory that it restores.
+The backup of a directory has two streams of *pieces*, the units that backups store and share. Its metadata pieces list
+the items: inodes, further names, extended attributes and extents. Its data pieces hold the bytes of all extents, in the
+same order. No item refers to an inode number or an object, so a backup cannot name anything outside the directory that
+it restores.
 
 Instead, items refer to inodes by their *index*, which counts the inodes of the tree from 0 for the top directory.
 """

@@ -1,4 +1,4 @@
-"""Remember which backups a store has, and their descriptions, without I/O. A store can have hundreds of thousands.
+"""Remember which backups the backup target has, and their descriptions, without I/O. There can be over 100,000.
 
 A backup's *description* is the header of its index. A *series* is the set of backups of one volume.
 

@@ -23,7 +23,7 @@ _PIECE_WEIGHT: Final = 4 * KiB
 """What each piece adds to the weight of its page, besides its inline data and its parts."""
 
 Origin = bytes | list[Part]
-"""The content of a metadata piece, or where to find that of a data piece."""
+"""The content of a metadata piece, or the ranges of slices (*parts*) from which a data piece is read."""
 Pages = Iterator[SourcePage[Origin]]
 """The pages that a call has completed, which are often none. The call takes effect only as they are consumed."""
 

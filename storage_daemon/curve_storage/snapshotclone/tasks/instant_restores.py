@@ -34,7 +34,7 @@ class InstantRestores:
     async def accept_loss(self, reference: str, path: str) -> Task | None:
         """Let the unfinished instant restore of a backup at `path` write zeros for what is lost, if there is one.
 
-        The task's flag `partial` records this consent.
+        `reference` names the backup, for example by its ID. The task's flag `partial` records this consent.
         """
         backup_id = reference if format.is_id(reference) else (await self._catalog.find(reference)).id
         for run in self._runner.list_runs():

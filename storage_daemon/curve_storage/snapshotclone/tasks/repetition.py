@@ -2,6 +2,8 @@
 
 Each request becomes a *task*, whose record remains for a while after it has ended. `Task.volume_id` identifies the
 volume or directory that the task has created, and is 0 until that exists. This module performs no I/O.
+
+An *instant* restore makes its volume usable before it has copied the data. A *partial* one writes zeros for lost data.
 """
 
 from __future__ import annotations

@@ -74,6 +74,7 @@ class AttachmentContext:
     keeper: KeeperClient
     clock: Clock
     spare: WarmSpare
+    """Keeps a data process started in advance, so that a replacement is quick."""
     machine_id: str = ""
     """The ID of this machine (see `machine_id`)."""
 
@@ -266,7 +267,7 @@ class Attachment(SupervisedProcess):
         return device
 
     def _keeper_entry(self) -> KeeperEntry:
-        """Return what the keeper stores with the descriptor."""
+        """Return what the keeper stores with the descriptor. Its `facts` are the negotiated FUSE parameters."""
         return KeeperEntry(
             facts=self._fuse_parameters,
             volume_id=self.volume_id,

@@ -61,7 +61,7 @@ _FLUSH_TIMEOUT = 30.0
 class FileMount(SupervisedProcess):
     """A FUSE mount of a Curve file system.
 
-    The `on_gone` callback runs once the mount has been removed completely.
+    `spare` provides a data process that was started in advance. `on_gone` runs once the mount is completely removed.
 
     Attributes:
         released: Whether the data process finished cleanly and has released the mount at the MDS.
@@ -198,6 +198,7 @@ class FileMount(SupervisedProcess):
         return state.generation, arguments
 
     def _keeper_entry(self) -> KeeperEntry:
+        # `facts` holds what was negotiated with the kernel, which the next data process needs.
         return KeeperEntry(facts=self._fuse_parameters)
 
     def _needs_process(self) -> bool:

@@ -65,7 +65,7 @@ class MountRegistry:
         self._trimming = asyncio.create_task(
             RetainedCacheCollector(self._config.caches, self._config.file_cache).run(self._clock)
         )
-        # The name of a mount's directory, and of its marker file, is its ID as 16 hex digits.
+        # The name of a mount's directory, and of its `UNRELEASED` file, is its ID as 16 hex digits.
         for note in self._config.mounts.glob("[0-9a-f]" * 16 + UNRELEASED):
             self._release_in_background(int(note.stem, 16))
         for directory in sorted(self._config.mounts.glob("[0-9a-f]" * 16)):

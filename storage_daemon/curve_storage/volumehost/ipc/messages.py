@@ -85,7 +85,7 @@ class Report(MountSummary, kw_only=True):
     fenced: bool = False
     """Whether all I/O fails, because the volume was deleted or attached to another node."""
     owner: bool = False
-    """Whether this node is the writer of a shared volume."""
+    """Whether this node is the one writer of a volume that is attached to several nodes (a *shared* volume)."""
     connections: int = 0
     """The number of NBD clients."""
     unprotected: list[str] = []
@@ -230,7 +230,8 @@ class SpareArguments(msgspec.Struct):
 class KeeperEntry(msgspec.Struct, omit_defaults=True):
     """What the keeper stores with a FUSE descriptor.
 
-    A process that takes the connection over needs `facts`. The other fields only help people to identify a volume.
+    A process that takes the connection over needs `facts`, the parameters that were negotiated with the kernel. The
+    other fields only help people to identify a volume.
     """
 
     facts: SessionParameters | None = None

@@ -93,9 +93,9 @@ class ControlServer:
         self._tasks.spawn(self._reply(connection, message))
 
     async def _execute(self, connection: socket.socket, operation: Operation) -> Reply:
-        # `Acquire` makes this node the writer of a shared volume. Once its caller has given up, another node may be
-        # made the writer, and a late completion would take the volume from it. The caller sends nothing more, so a
-        # readable connection means that it has hung up. All other operations run to completion.
+        # `Acquire` makes this node the writer of a block volume that several nodes have attached. Once its caller has
+        # given up, another node may be made the writer, and a late completion would take the volume from it. The caller
+        # sends nothing more, so a readable connection means that it has hung up. Other operations run to completion.
         if isinstance(operation, Acquire):
             task = asyncio.current_task()
             assert task is not None

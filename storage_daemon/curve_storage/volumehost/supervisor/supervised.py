@@ -16,6 +16,9 @@ Two rules explain most of the order of the steps. The kernel aborts a connection
 descriptor is closed, so the keeper must have a copy before a process that may hold the last one is killed. And a
 request must not fail merely because its process is being replaced. Before an upgrade, the old process is therefore
 *prepared*: it *withholds* the reply to any request that fails, and the next process runs that request again.
+
+A `Report` is a data process's status. Its `stage` (`WorkerStage`) says whether it is still opening its volume or file
+system, on standby, serving or stopping. `oldest` is the age of its oldest request in progress.
 """
 
 from __future__ import annotations

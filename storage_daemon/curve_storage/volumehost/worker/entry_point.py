@@ -38,8 +38,8 @@ def create_parser(program: str, description: str) -> argparse.ArgumentParser:
 def command_line(load: Callable[[], None]) -> list[str]:
     """Return the command-line arguments of this data process.
 
-    A process that was started in advance (`--spare`) first calls `load` to import its code, and then waits for the
-    volume host to send the arguments.
+    A process that was started in advance (`--spare FD`) first calls `load` to import its code, and then waits for the
+    volume host to send the arguments on the socket FD. It exits if the volume host does so first.
     """
     if sys.argv[1:2] != ["--spare"]:
         return sys.argv[1:]

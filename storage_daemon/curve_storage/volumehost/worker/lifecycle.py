@@ -246,6 +246,7 @@ class Worker(ABC):
         try:
             await self._open()
             self._stall_reason = None
+            # Keep the pauses of Python's garbage collector short, by excluding long-lived objects from it.
             limit_pauses()
             # Successful requests create hardly any reference cycles, but each collection visits the cached metadata.
             gc.set_threshold(20_000)

@@ -4,7 +4,7 @@ The table is part of the replicated state and changes only through Raft commands
 decisions. It is complete from the creation of the copyset: a chunk without an entry belongs to no volume.
 
 A volume can be used while it is restored from a backup, so the table also records which blocks are still missing. Such
-a set of blocks is a *mask*: an integer in which bit `b` stands for block `b` of the chunk.
+a set of blocks is a *mask*: an integer in which bit `b` stands for the chunk's 4 KiB block number `b`.
 """
 
 from __future__ import annotations

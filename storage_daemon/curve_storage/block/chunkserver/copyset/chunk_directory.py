@@ -103,7 +103,7 @@ class ChunkDirectory:
         # The volume that first wrote each chunk. For a present chunk, this only caches the file's header.
         self._owners: dict[int, int] = {}
         self.removed = False
-        """Whether the replica was removed. Its files are then in the trash, and a new replica may be using the path."""
+        """Whether the replica was removed. Its files have then been moved away, and a new replica may use the path."""
         self.fetched: set[int] = set()
         """The chunks with blocks that came from a peer since the last checkpoint, which a power failure would lose."""
         self.fetch_invalidations = 0

@@ -9,7 +9,8 @@ followed by:
   place of a WRITE if it no longer has these blocks (see `external_payloads`).
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
 - FENCE: the volume and the epoch.
-- DELETE_VOLUME: the volume, and the deleted volumes whose tombstones expire. The payload lists the chunk IDs.
+- DELETE_VOLUME: the volume, and the deleted volumes whose tombstones (records of their deletion) expire. The payload
+  lists the chunk IDs.
 - ALLOCATE, ALLOCATE_UNRESTORED: the generation, which orders a chunk's allocations after a restore of the metadata. The
   payload holds (chunk, volume) pairs. *Unrestored* chunks have their data only in a backup, until FILLs supply it.
 - FILL: the volume, the chunk, the offset and the length. The payload is the data, or empty for zeros.

@@ -7,6 +7,9 @@ other entries then arise, and `write` is always the range of that large write:
 - If some of the data is gone later: does a later entry explain that, or is the file damaged? See `changed_blocks`.
 
 A *mask* is a set of a chunk's blocks as an integer, in which bit `b` stands for block `b`.
+
+WRITEV is a batch of writes, and a FILL writes blocks that are restored from a backup. The INCOMPLETE variant of a
+command covers the same range, but its payload omits some blocks.
 """
 
 from __future__ import annotations

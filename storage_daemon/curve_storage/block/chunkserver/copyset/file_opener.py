@@ -4,6 +4,9 @@ Opening a file reads its header and checksums from the disk. On the event loop, 
 
 All writes of a copyset can be waiting for one such read, while nothing is written to the write-ahead log, where a hung
 disk is normally noticed. A leader whose read takes too long therefore passes its leadership to another member.
+
+A file is identified by a number, which for a chunk's ordinary file is the chunk's ID. After a snapshot, and in a clone,
+writes go to a sparse *layer* file instead. A chunk's files form its *stack*, which `LayerTable` records.
 """
 
 from __future__ import annotations
@@ -79,8 +82,10 @@ class FileOpener:
 
     def _closed_files(self, entry: LogEntry) -> list[int]:
         """Return the closed files that applying an entry would open. A file that is left out only costs time."""
+        # An EXTERNAL entry is a large write whose data is stored in the chunk file instead of the log.
         if entry.kind != COMMAND and entry.kind != EXTERNAL:
             return []
+        # A FILL writes blocks from a backup. An INCOMPLETE command omits data that the leader no longer has.
         header = entry.header
         op = commands.operation(header)
         if op == commands.WRITEV:

@@ -3,8 +3,8 @@
 A *cut* is the Raft command with which a copyset takes a volume's snapshot, and a *hold* is the delay that follows it.
 
 No write that follows one volume's cut may be acknowledged before all volumes of the group are cut. Otherwise a write
-that depends on it could enter another volume's snapshot. Refusals are delayed too, because they reveal the new sequence
-number, with which the writer would get past the copysets that have not been cut yet.
+that depends on it could enter another volume's snapshot. Refusals are delayed too, because they reveal the new snapshot
+number, which every write carries, and with which the writer would get past the copysets that have not been cut yet.
 
 Every replica times a hold from when it applies or loads the cut, so a new leader continues it.
 """

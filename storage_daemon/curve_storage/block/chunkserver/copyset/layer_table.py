@@ -229,7 +229,8 @@ class LayerTable:
         cuts = self.track(request.volume)
         before = set(cuts.live)
         refusal = cuts.cut(request)
-        # The record has an entry for each `sn` at which a chunk last changed. Drop those that no chunk needs any more.
+        # A *stamp* is a cut's random ID, and `versions` has each `sn` at which a chunk last changed before a snapshot.
+        # Together they identify its contents for incremental backups. Drop the stamps that no chunk needs any more.
         cuts.keep_stamps({sn for stack in self.stacks_of(request.volume) for sn in stack.versions})
         # The deletion of a snapshot may have left layers to merge.
         if before.difference(cuts.live):

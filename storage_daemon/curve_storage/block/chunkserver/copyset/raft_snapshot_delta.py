@@ -44,7 +44,7 @@ class SnapshotDelta:
     Attributes:
         unchanged: The chunks that are not sent, because they have not changed since the receiver's log index.
         partial: The chunks of which only the blocks that changed since then are sent.
-        changes: The sender's encoded `ChangeIndex`.
+        changes: The sender's encoded `ChangeIndex`, which has the log index of the latest change to each chunk.
     """
 
     unchanged: frozenset[int]

@@ -153,6 +153,7 @@ class ReceiverSpace:
         del incoming.handles[name]
         self._old_files.append(copyset.chunks.replace_file(chunk_id, incoming.path / name, incoming.index))
         self.replaced_early[chunk_id] = copyset.applied
+        # The file is now ahead of the applied entries, which reads at this replica must know (`replica_read_handlers`).
         copyset.on_newer_data()
         # The replacement is a change of the whole chunk at the present log index. `overwritten_chunks` relies on this.
         copyset.changes.record(chunk_id, copyset.applied, offset=0, length=CHUNK_SIZE)

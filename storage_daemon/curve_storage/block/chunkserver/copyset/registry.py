@@ -1,4 +1,8 @@
-"""Create, load and remove the copyset replicas on a chunkserver's disk. Each is a directory of chunk files."""
+"""Create, load and remove the copyset replicas on a chunkserver's disk. Each is a directory of chunk files.
+
+The directory of a removed replica goes to the disk's *trash*, which is unrelated to that of deleted volumes. After the
+retention period, its files return to the *pool* of spare chunk files.
+"""
 
 from __future__ import annotations
 

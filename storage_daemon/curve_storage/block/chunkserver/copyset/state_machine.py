@@ -19,6 +19,9 @@ must notice that. This module only keeps the values that they compare:
   `confirmed_fetches`, it waits until all committed entries are applied, and then raises `confirmed_fetches`.
 - A client that reads from a follower sends the `stamp` that it learned before it got its read index from the leader.
   `replica_read_handlers` returns no data if the stamp has changed, because that index may be too old for the files.
+
+`_emptied`, of the base class, has the chunks that discards have emptied. `_still_empty` returns those that have not
+been written since. `checkpoint.CopysetMeta` explains the tables.
 """
 
 from __future__ import annotations

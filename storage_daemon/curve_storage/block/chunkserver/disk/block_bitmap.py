@@ -1,7 +1,7 @@
 """Encode a set of a chunk's block numbers as a bitmap.
 
-A bitmap takes 512 bytes, while a Python set takes up to 250 KB. A disk that is being refilled has many such sets, and
-every checkpoint writes them. A *mask* is the same bitmap as an integer, in which bit `b` stands for block `b`.
+A bitmap takes 512 bytes, while a Python set takes up to 250 KB. A chunkserver can have many such sets, and every
+checkpoint writes them to disk. A *mask* is the same bitmap as an integer, in which bit `b` stands for block `b`.
 """
 
 from __future__ import annotations

@@ -162,7 +162,7 @@ class ChunkFile:
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
-        """Open a blank file from the pool as a new chunk. Raise OSError on failure."""
+        """Open an existing, blank file as a new chunk. Raise OSError on failure."""
         self.path = path
         self.handle = FileHandle(path)
         self.fd = self.handle.fd

@@ -14,7 +14,8 @@ Preallocated files are the capacity that the MDS has promised to volumes, so the
 
 A worker thread preallocates ("formats") files, and recycles and cleans those that copysets have released. Everything
 else runs on the event loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in
-its own thread. The files of removed replicas wait for it in the directory `trash`.
+its own thread. The files of removed replicas wait for it in the directory `trash`. Neither that nor this pool
+is the cluster-wide one of the same name.
 """
 
 from __future__ import annotations
@@ -397,10 +398,12 @@ class ChunkPool:
 
         May raise OSError.
         """
-        # A pool that is still being preallocated on a shared file system also claims the space for the WAL.
+        # A pool that is still being preallocated on a shared file system also claims the space for the WAL, with a
+        # placeholder file that shrinks as the WAL grows.
         self._space.adjust_placeholder(may_grow=self._is_sizing_shared_disk and not self._config.sparse)
         files = self._files
         return (
+            # `stage_one(n)` makes one more free file *ready* to be taken, if fewer than n are.
             # Reusing files comes before allocating new ones. But cleaning can take minutes, so first keep half of the
             # ready files in stock for new writes. The first batch is allocated early because the server's readiness
             # waits for it, and the rest of the preallocation is the least urgent.

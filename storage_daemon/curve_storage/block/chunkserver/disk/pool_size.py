@@ -5,6 +5,9 @@ A pool here is a chunkserver's set of preallocated chunk files (see `file_pool`)
 The free space changes with everything else on the file system, whereas the MDS relies on the capacity of a disk. The
 size is therefore stored when preallocation has finished, and calculated again only if the setting changes or the file
 system has been enlarged.
+
+A file system is *shared* if other programs use it too. The pool then leaves *headroom* on it: enough free space that
+the kubelet does not evict pods.
 """
 
 from __future__ import annotations

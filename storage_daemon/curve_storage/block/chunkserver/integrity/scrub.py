@@ -1,8 +1,8 @@
 """Verify every chunk once per interval, within a bandwidth limit, and repair any corruption.
 
 The scrub bypasses the page cache. It checks each block against its checksum, each chunk's header and checksum table
-against the copy in memory, and each copyset's `meta` file against its own checksum. Every chunk has a fixed slot in the
-interval, based on the wall clock, so restarts neither postpone the scrub nor trigger it.
+against the copy in memory, and each copyset's checkpoint file, `meta`, against its own checksum. Every chunk has a
+fixed slot in the interval, based on the wall clock, so restarts neither postpone the scrub nor trigger it.
 
 The same task promptly repairs, even if the scrub is disabled, what is already known to need it:
 

@@ -3,6 +3,8 @@
 Such a peer can still accept writes to existing files. Replies are cached for a few seconds and refreshed in the
 background, so writes continue during a refresh. Without a cached reply, the peer is assumed to lack the file, and the
 client retries its write shortly afterwards.
+
+A *peer* is the chunkserver of another member of the copyset, and `group` is the ID of that Raft group.
 """
 
 from __future__ import annotations

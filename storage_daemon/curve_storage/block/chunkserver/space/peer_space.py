@@ -2,8 +2,9 @@
 
 A leader admits writes on behalf of all members. A write is acknowledged once it is in the Raft logs, but takes space in
 a chunk file only when it is applied, which is too late for a follower to reject it. Each chunkserver therefore
-advertises how many new chunks it can take. When it has too many deferred writes, it also advertises that it accepts
-only writes to chunks that have a file, or no writes at all if its file system rejects even those.
+advertises how many new chunks it can take, unless that is PLENTY or more. When it has too many deferred writes, it
+advertises that it accepts only writes to chunks that have a file (EXISTING_FILES_ONLY), or none at all if its file
+system rejects even those (NO_WRITES).
 
 A *deferred write* is a committed write that a replica keeps in memory, because its disk has no space for it. A
 chunkserver with too many of them is *backlogged*. The *pool* is its stock of preallocated chunk files, and is

@@ -1,7 +1,8 @@
 """Keep the files of a disk cache within its space limits, by evicting the least recently used ones.
 
 The directory has two files for each cached inode: `<ino>` with the data, and `<ino>.sums` with the checksums. This
-module does not know what version of the content they hold.
+module only passes on the `ContentStamp`, which identifies the version of the content, and the `CacheOwner`, which has
+the file system, the mount and the encryption key.
 
 One thread, the cache's, makes all changes on the disk. The event loop only looks up files and reads the totals.
 """
@@ -30,7 +31,7 @@ _MAX_RECENT_FILES: Final = 32
 """How many recently opened cache files are kept open."""
 _SCAN_BATCH_SIZE: Final = 500
 _TRIM_BATCH_SIZE: Final = 8
-"""How many files are evicted at a time from a cache that exceeds its limits. A commit may have to wait for them."""
+"""How many files are evicted at a time from a cache that exceeds its limits. An fsync may have to wait for them."""
 
 
 @dataclass(frozen=True)

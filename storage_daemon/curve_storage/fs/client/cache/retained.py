@@ -43,7 +43,8 @@ def retain(retained_directory: Path, cache: Path, mount: int, wall: float) -> No
     All processes of the mount must have exited. `wall` is the current Unix time.
     """
     with suppress(OSError):
-        # Do not retain an empty cache, because as the newest it would be preferred to a useful one.
+        # Do not retain an empty cache, because as the newest it would be preferred to a useful one. Cached files
+        # are named after their inode numbers.
         if any(each.name.isdecimal() for each in cache.iterdir()):
             retained_directory.mkdir(mode=0o700, exist_ok=True)
             cache.rename(retained_directory / f"{max(0, int(wall))}-{mount:016x}")
@@ -53,7 +54,7 @@ def claim(retained_directory: Path, filesystem: str, cache: Path) -> None:
     """Set up a mount's cache directory `cache`, reusing the newest cache that an ended mount has left.
 
     Only a cache of the same file system is reused. If there is none, an empty directory is created. An existing `cache`
-    is kept.
+    is kept. `filesystem` is the result of `filesystem_identity`.
     """
     mark = filesystem + MARKER_SUFFIX
     candidates = [] if cache.exists() else list_caches(retained_directory)

@@ -116,6 +116,7 @@ class ContentReader:
 
     def update_inode(self, inode: Inode | None) -> Inode:
         """Adopt `inode` if it is newer than the known one, and return the newest."""
+        # `change` counts all changes of an inode, including those of its attributes.
         if inode is not None and (self.inode is None or inode.change > self.inode.change):
             self.inode = inode
         assert self.inode is not None
@@ -134,6 +135,7 @@ class ContentReader:
 
     async def refresh(self) -> Inode:
         """Fetch the inode from the metadata client and return the newest known copy."""
+        # `uncached` tells the metaserver that the kernel will not cache this reply.
         return self.update_inode((await self._metadata.query(self.ino, GetInode(self.ino, uncached=True))).inode)
 
     async def get_inode(self) -> Inode:
@@ -163,7 +165,7 @@ class ContentReader:
         """Record a read, and return how many bytes to read ahead of it."""
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
         is_near = abs(offset - self._next_offset) <= size
-        # A long pause frees the blocks. Without this check, a slow reader would download them again with every read.
+        # Data that was read ahead is dropped after a long pause, so a slow reader would download it again every time.
         now = self._metadata.clock.monotonic()
         is_sequential = is_near and now - self._read_at < READ_AHEAD_IDLE_SECONDS
         self._read_at = now

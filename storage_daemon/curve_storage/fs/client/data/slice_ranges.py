@@ -3,6 +3,7 @@
 A *slice* is one written range of a file. Its data is stored in consecutive objects of up to OBJECT_SIZE bytes. `start`
 and `end` count from the beginning of the slice. An encrypted slice has a cipher of its own, and
 `cipher` is None for a plain slice. A *direct* read is only a shortcut: if it fails, the caller reads from the store.
+A slice names the store to which it was written. If that was drained, `table.resolve` finds the one that has its data.
 
 Data can be verified only in whole units: a plain slice has a checksum for each piece of PIECE_SIZE bytes, and an
 encrypted one has an authentication tag for each ENCRYPTION_UNIT. Reads are therefore widened, and trimmed afterwards. A

@@ -81,7 +81,7 @@ class StagingFile:
         extents: The written ranges, each with the record that has its data.
         size: The size of the staging file in bytes.
         written: The bytes of data that it contains.
-        preallocated: The part of `written` that needs no quota, because fallocate(2) has already charged its range.
+        preallocated: The part of `written` that needs no quota, because fallocate(2) has already counted it as used.
             `OpenFile` counts it.
         time: The time of the last write.
         resolved: Whether the writes have been committed or dropped.

@@ -94,7 +94,8 @@ class ReadCache:
     async def fetch(self, ino: int, query: BaseQuery[ReplyT], expected: Container[int]) -> ReplyT:
         """Send a query to the metaserver, and cache the parts of the reply that the mount's read leases protect.
 
-        It also requests the read leases under which such queries could be answered from memory.
+        It also requests the read leases under which such queries could be answered from memory. An errno in the reply
+        is raised as OSError, unless it is in `expected`.
         """
         if not self.enabled or type(query) not in _CACHED_QUERIES:
             return await self._remote.query_partition(ino, query, expected=expected)
@@ -178,6 +179,7 @@ class ReadCache:
         if queried_ino == ROOT_INO or not is_leasable(inode):
             return
         inos = [each.inode.ino for each in reply.entries] if isinstance(reply, ListReply) else [inode.ino]
+        # A partition is identified by one of its inode numbers.
         partition_ino = partition_ino_of(inode.ino)
         now = self._now()
         lease = self._find_lease(partition_ino, inode.quota_dir)

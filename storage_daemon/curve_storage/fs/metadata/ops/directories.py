@@ -9,8 +9,8 @@ Partition 0 has the real root directory, and every other partition an invisible 
 *referral* is an entry of the real root that stands for a quota directory in another partition (see `referrals`).
 
 An inode that loses its last name is not removed here, because a mount may have it open. It is queued instead.
-Each name of a file counts as one file towards the quotas, and its bytes count once. A file without a name counts only
-while it is open, which `file_charges.charge_unlinked` records in `open_unlinked`.
+To *charge* is to count towards the quotas: `charge_quota(inode, bytes, files)`. Each name of a file counts as one file,
+and its bytes count once. A file without a name counts only while open, as `charge_unlinked` records in `open_unlinked`.
 
 A *lease* is a mount's temporary, exclusive right to change certain inodes. The mount then runs these functions on its
 own copy of them and records the requests in a *journal*, which the metaserver replays later with the same functions.

@@ -15,6 +15,7 @@ deletion, the slice is *postponed*, and gets a key that sorts after all ordinary
     ordinary    time of removal                          ino  seq  layout  quota_dir
     postponed   _POSTPONED + time of the last failure    ino  seq  layout  quota_dir  time of the first failure
 
+`seq` is the slice's sequence number in its file. Compactions reuse those, so the key also has their count, `layout`.
 Times are milliseconds on the partition's clock, which only commands advance.
 """
 

@@ -102,6 +102,7 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
 
     Returns False if the file has too many slices or chunks for one command, so that the call must be repeated.
     """
+    # An unlinked file that a mount had open may still count towards the quotas.
     file_charges.uncharge_unlinked(partition, inode)
     if inode.is_file and inode.last_slice_seq <= _FEW_SLICES:
         # A truncation needs three scans, which would take most of the time for a tree of small files.
@@ -130,8 +131,8 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
 def mark_deleted(partition: Partition, directory: int, position: int = 0) -> None:
     """Queue a directory for recursive removal.
 
-    `position` records up to where its entries are already removed, so that scans need not step over the markers
-    that the database keeps for deleted keys.
+    A directory's entries are numbered, and those up to `position` are already removed. Scans start there, so that they
+    need not step over RocksDB's tombstones.
     """
     partition.put(keys.key(keys.DELETED_DIR, directory), position.to_bytes(8))
 

@@ -133,6 +133,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     for command in changes:
         step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
         step.space_changes = space_changes
+        # The batch also has one set of the inodes whose names other mounts must stop caching.
         step.stale_names = partition.stale_names
         # The mount has chosen the inode number, so check that the partition has handed it out and that it is unused.
         if isinstance(command, CreateInode):
@@ -163,6 +164,7 @@ def invalidate_inodes(partition: Partition, request: InvalidateInodes) -> Reply:
     for ino in request.inos:
         if (inode := partition.find(ino)) is not None:
             partition.mark_changed(inode)
+            # These count all changes of the inode, those of its content, and its truncations.
             inode.change += _INVALIDATION_INCREMENT
             inode.version += _INVALIDATION_INCREMENT
             inode.truncations += _INVALIDATION_INCREMENT

@@ -143,7 +143,7 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
 def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> list[LeasedEntry]:
     """Add the files and directories in some ranges of entries to the lease of the inode `leased`, and return them.
 
-    The mount does not need these inodes yet, so those that others use are skipped, as are those with extended
+    The mount only expects to remove these inodes soon, so those that others use are skipped, as are those with extended
     attributes. Skipped entries count towards the limit.
     """
     # An expired lease counts too while its journal is outstanding, because taking its inodes would lose that journal.

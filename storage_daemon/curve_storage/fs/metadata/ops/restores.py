@@ -71,7 +71,7 @@ def begin(partition: Partition, session: int, request: BeginRestore) -> Restores
 
 
 def add_items(partition: Partition, request: AddRestoredItems) -> Reply:
-    """Add a page of inodes, links, attributes and slices to a directory being restored, and charge the quotas."""
+    """Add a page of inodes, links, attributes and slices to a directory being restored, and count them in its quota."""
     restore = _load(partition, request.ino)
     top = request.ino
 
@@ -137,6 +137,7 @@ def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode
 def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool) -> None:
     file_slice = item.file_slice
     objects = item.file_slice.objects
+    # A hole is a slice without data. No slice may cross a multiple of CHUNK_SIZE, which for files is 64 MiB.
     is_valid_hole = file_slice.is_hole and file_slice.offset % CHUNK_SIZE + file_slice.length <= CHUNK_SIZE
     if not (inode.is_file and (is_valid_hole or slices.is_valid_slice(partition, file_slice))):
         fail(errno.EINVAL)

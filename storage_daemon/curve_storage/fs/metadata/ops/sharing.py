@@ -5,8 +5,8 @@ is a removed slice whose objects are queued for deletion. A snapshot's reference
 restored file that has the slice is a *borrower*.
 
 Objects without a `SharedSlice` record belong to exactly one slice of one file. Objects with a record become garbage
-when its last reference is dropped, so sources, snapshots and clones can be deleted in any order. A record is charged to
-its *owner*, the quota directory whose file had the slice when the record was created.
+when its last reference is dropped, so sources, snapshots and clones can be deleted in any order. A record counts in the
+space usage of its *owner*, the quota directory whose file had the slice when the record was created.
 
 Snapshots refer to inline slices in the same way. The data stays in the file, and moves to the record only if the file
 removes the slice. A clone gets its own copy.
@@ -74,7 +74,7 @@ class SharedSlice(msgspec.Struct, array_like=True):
         """Add the shared slice to the space usage of its owning quota directory, or subtract it if `sign` is -1.
 
         The data is `shared` while the owner's file has it. After that it is `held` while any snapshot refers to it, and
-        `lent` if only clones do.
+        `lent` if only clones do. Inline data that has moved to the record also counts as `small`.
         """
         length = sign * self.file_slice.length
         if self.original:
@@ -130,7 +130,8 @@ def hold(partition: Partition, quota_dir: int, key: bytes, file_slice: Slice) ->
 
     The file must have had the slice at some time since the taking of the snapshot began.
     """
-    # Without a record, the file still has the slice, because `captured_slices` would have held it at its removal.
+    # Without a record, the file still has the slice. One that is removed while a snapshot is being taken gets a
+    # temporary hold (see `captured_slices`).
     record = _take(partition, key) or SharedSlice(file_slice, quota_dir)
     record.holds += 1
     _store(partition, key, record)

@@ -10,6 +10,9 @@ objects, so inline data is *temporary*, except in the first INLINE_LIMIT bytes o
 The command that removes a slice also records it as *garbage*, which queues its objects for deletion, unless a snapshot
 or a clone still refers to them. An object is therefore never deleted while a slice refers to it, and never leaked once
 a slice has referred to it.
+
+`partition.state.clock` is the partition's logical clock in milliseconds. `partition.space_change` returns the changes
+to a quota directory's space counters.
 """
 
 from __future__ import annotations

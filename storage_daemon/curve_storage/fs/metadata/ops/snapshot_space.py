@@ -33,6 +33,7 @@ def describe(partition: Partition, ino: int) -> SnapshotSpaceReply:
     """Return what the snapshots of a quota directory cost and may cost. Fails with ENOENT if it is gone."""
     directory = partition.get_quota_dir(ino) or fail(errno.ENOENT)
     usage = partition.space(ino)
+    # `held_bytes` is the whole cost of the snapshots, of which `held` and `snapshot_metadata` are parts.
     cost = usage.held_bytes
     reply = SnapshotSpaceReply(
         directory=directory,
@@ -80,6 +81,7 @@ def _cost_of_deleted(partition: Partition, tenant: str) -> int:
 def _limit_of_tenant(partition: Partition, tenant: str) -> int:
     """Return the limit for a tenant's deleted quota directories: the sum of the limits of its existing ones."""
     directories = (decode_quota_dir(value) for _, value in partition.scan_prefix(keys.QUOTA_DIR))
+    # A directory is *attached* if it has a name in the root, which it lacks in the trash and during a restore.
     return sum(_limit_of(each) for each in directories if each.is_attached and tenant_of(each.ino, each) == tenant)
 
 

@@ -2,6 +2,9 @@
 
 The store has the size `capacity` and can grow to `limit`. Its *free* bytes are what it accepts now, and its *room* is
 what it accepts if it grows: with 3 GiB free of 10 GiB and a limit of 15 GiB, the room is 8 GiB.
+
+*Reclaimable* bytes are those that compaction and garbage collection can free. A quota directory is *urgent* if they
+must be freed now, *throttled* if its writes already wait for that, and *refused* if its writes fail.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ def totals(partition: Partition, *, with_trash: bool) -> PartitionTotals:
         files=own.files,
         reclaimable=reclaimable_now + reclaimable.bytes_in_deleted_quota_dirs(partition),
         trash=trash_shares.report(partition) if with_trash else {},
+        # The tenants whose objects the full store has just refused. All their trash may be purged.
         refused_tenants=store_shortage.refused_tenants(partition),
         stored=usage.total,
     )
@@ -63,6 +67,7 @@ def describe(partition: Partition, query: GetSpace, *, trash_due: bool) -> Space
         limit=store.limit,
         free=store_space.free_bytes(partition),
         nearly_full=store_space.is_nearly_full(partition),
+        # When the worker last reported on the store, and how long ago it last collected orphaned objects.
         reported_wall=store.reported_wall,
         orphan_scan_age_ms=partition.state.clock - store.last_orphan_scan,
         trash_due=trash_due,

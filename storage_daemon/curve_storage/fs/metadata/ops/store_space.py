@@ -44,7 +44,7 @@ from curve_storage.units import GiB
 
 NEARLY_FULL_PERCENT: Final = 85
 AMPLE_FREE_BYTES: Final = 4 * GiB
-"""While this many bytes are free, a nearly full store keeps its trash and its retention period."""
+"""While this many bytes are free, a nearly full store does not delete trash or unlinked files early."""
 REFUSAL_MS: Final = 10_000
 """The time for which the store counts as full after it has refused an object."""
 _MAX_HOLDS: Final = 64
@@ -63,7 +63,7 @@ class StoreState(msgspec.Struct, array_like=True):
         usage_when_full: A baseline. It starts as the bytes that it stored at the first of a series of refusals.
         last_orphan_scan: The time at which the worker last deleted the objects that no metadata refers to.
         holds: The start and end times of the periods that `hold_garbage` has recorded.
-        refused_until: For each tenant whose object the store has refused, the time until which that counts.
+        refused_until: For each tenant (usually a namespace) whose object was refused, the time until which that counts.
         can_free, can_free_until: The last answer to whether the worker can free space, and until when it is reused.
     """
 

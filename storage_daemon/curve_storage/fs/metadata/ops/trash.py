@@ -119,6 +119,7 @@ def _drop_trash_link(partition: Partition, ino: int) -> None:
     inode.trash_links -= 1
     partition.mark_changed(inode)
     if not (inode.links or inode.trash_links):
+        # This starts the period after which garbage collection removes it.
         unlinked_inodes.retain(partition, inode)
 
 
@@ -139,6 +140,7 @@ def find_due(partition: Partition, disk_nearly_full: bool) -> Due:
     3. A metaserver's disk is nearly full.
     4. The object store is short of space.
     """
+    # An entry's `clock` is the value that the partition's clock had at its deletion, in milliseconds.
     now = partition.state.clock
     files = trash_entries.oldest(partition, keys.TRASH, _ENTRIES_PER_STEP)
     quota_dirs = trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR, 1)

@@ -55,7 +55,7 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
     partition.put(keys.key(keys.TRASH, entry.id), encode(entry))
     partition.put(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id), b"")
     partition.space_change(entry.quota_dir).trash_entries += 1
-    # A long name still takes space on the metaserver, so it stays charged to the quota directory.
+    # A long name still takes space on the metaserver, so it still counts in the quota directory's space usage.
     partition.count_name(entry.quota_dir, name, 1)
     # This keeps the inode and its data from being removed when its last name is gone.
     inode.trash_links += 1

@@ -11,7 +11,8 @@ was unlinked or last reported, and is *due* for removal when that is old enough:
    early collection. So in quota directories whose writers wait for space, the reports of the other mounts suffice,
    except for files that the silent mount is known to have open.
 
-Two kinds of key store this. Times are milliseconds on the partition's clock, which only commands advance.
+Two kinds of key store this. Times are milliseconds on the partition's clock, which only commands advance. A *session*
+is the ID of one mount.
 
     Key                                  Value                            Purpose
     UNLINKED time ino                    the inode's index key, if any    the queue
@@ -130,6 +131,7 @@ def find_due(partition: Partition, limit: int, request: CollectGarbage | GetGcWo
     if request.early:
         cutoff = max(cutoff, all_reported_until - _OPEN_MARGIN_MS)
     due = partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, cutoff), limit)
+    # `request.waiting` lists the quota directories whose writers wait for space (rule 3).
     may_have_silent_mount = all_reported_until < now - SESSION_TTL * 1000
     if not (request.early and request.waiting and may_have_silent_mount):
         return due

@@ -109,6 +109,7 @@ class Backlog:
     def _allowance(self, available: int | None) -> int:
         """Return the allowance if this many bytes are available in the store."""
         if available is None:
+            # `live` is the data that applications can read, and `trash` that of the files which can be restored.
             return self._usage.live + self._usage.trash + _UNKNOWN_STORE_ALLOWANCE
         return max(_MIN_ALLOWANCE, available // 4)
 

@@ -130,8 +130,8 @@ class Allocator:
         extent = self._layout.next_data(end, self._device.size)
         if extent is None:
             return False
-        # A new stripe needs its copy of the superblock. Stripe 0 has the original, and a stripe that was partly used
-        # before the volume grew has its copy already.
+        # A new stripe needs its copy of the superblock, the volume's header. Stripe 0 has the original, and a stripe
+        # that was partly used before the volume grew has its copy already.
         if end and end % self._layout.stripe == 0:
             await self._pages.begin_stripe(end // self._layout.stripe)
         await self.change(partial(self._index.extend, extent))

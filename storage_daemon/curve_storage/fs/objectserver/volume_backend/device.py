@@ -1,4 +1,7 @@
-"""Block-addressed access to the volume, with error translation and a way to fail all operations at once."""
+"""Block-addressed access to the volume, with error translation and a way to fail all operations at once.
+
+The volume is the one on which an object server keeps its objects. *The store* is the object store on top of it.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Encode the records of the index's journal, and read them back when the store is opened.
 
+The *index* is the SQLite database that locates the objects on an object server's volume, and the *superblock* is the
+header of that volume.
+
 A record has the index pages that one commit has changed. Each of its three parts fills whole blocks:
 
     | header: checksum, lap ID, length of the index, page numbers | the pages | trailer: lap ID |

@@ -3,6 +3,8 @@
 A request's `traits` tell mounts and metaservers how to treat it. They describe the most that it can do, and a comment
 names any exception for certain values of its fields.
 
+    sender         Who may send it. WRITING_MOUNT excludes read-only mounts.
+    privileged     It needs an administrator's token.
     changes        What it changes in a file. A change of CONTENT fails if the mount has lost a lock on that file.
     under_lease    JOURNAL: a mount with a write lease on the inode applies it locally, and sends it later.
     when_full      Whether it runs or fails while a metaserver's disk is full.
@@ -101,7 +103,7 @@ class GetXattr(BaseQuery[XattrReply], tag=67):
 
 
 class PeekInode(BaseQuery[InodeReply], tag=82):
-    """Return an inode as it is stored, without recalling its lease. The reply has no inode if it does not exist."""
+    """Return the stored inode, or none if it does not exist. A mount keeps its write lease and unsent changes."""
 
     ino: Number
 

@@ -14,6 +14,7 @@ from curve_storage.fs.protocol.requests.traits import CommandTraits, QueryTraits
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
+# The message types of a command and of a query.
 META_OP: Final = 64
 META_READ: Final = 65
 SCOPE: Final = "filesystem"
@@ -64,8 +65,8 @@ InoList = Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
 class LeaseConflict(msgspec.Struct, array_like=True):
     """Describes the lease that blocked a request. Nothing was changed; retry when the lease has ended.
 
-    `ino` is the leased inode, or 0 if the request needs the lease's share of a quota. If `lease` is 0, quota
-    reservations blocked the request, and `ino` is their quota directory. See `RecallReservations`. `shared` is set
+    `ino` is the leased inode, or 0 if the request needs the lease's share of a quota. If `lease` is 0, the request
+    needs quota that mounts have reserved, and `ino` is the quota directory. See `RecallReservations`. `shared` is set
     for a read lease.
     """
 

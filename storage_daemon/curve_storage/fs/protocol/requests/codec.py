@@ -1,4 +1,8 @@
-"""List all commands and queries, select them by their traits, and decode requests and replies."""
+"""List all commands and queries, select them by their traits, and decode requests and replies.
+
+A *command* changes a file system's metadata, and a *query* only reads it. Each class declares its *traits*, such as who
+may send it and whether a mount may put it in its journal.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Requests that find and replace fragmented slices.
 
-A *chunk* here is a 64 MiB range of a file, which no slice crosses. The commands need a maintenance session, and run
-even while a metaserver's disk is full (`WhenFull.RUN`). Any mount may send the query, whose reply is never cached.
+A *chunk* here is a 64 MiB range of a file, which no slice crosses. The maintenance worker sends the commands, which
+run even while a metaserver's disk is full (`WhenFull.RUN`). Any mount may send the query, whose reply is never cached.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Requests that create, remove, rename, look up and list names."""
+"""Requests that create, remove, rename, look up and list names.
+
+A *command* changes the metadata, and a *query* only reads it. Their `traits` say how they are treated:
+
+- `under_lease`: JOURNAL lets a mount with a write lease apply the command locally, and send it later.
+- `when_full`: whether the command runs, or fails with ENOSPC, while a metaserver's disk is full.
+- `local_copy` and `read_cache`: whether a mount answers the query itself under a write lease, or under a read lease.
+- `kernel_caches`: whether the kernel may cache the reply, so that the mount must be told of later changes.
+- `privileged`: whether the query needs an administrator's token.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Opening a file needs no request, so a partition does not know who has an unlinked file open. Mounts report such files
 periodically, and an inode is normally kept for the *retention period* after it was unlinked or last reported.
+
+The `traits` declare who may send a request and how it is treated. All commands here run even on a full disk, and
+`RELEASE_FIRST` makes a mount release its write lease before it sends one. Any mount may send the queries, whose replies
+are never cached.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Requests to acquire and release write leases, and to apply the changes that a mount journaled under them."""
+"""Requests to acquire and release write leases, and to apply the changes that a mount journaled under them.
+
+`tag` identifies a request on the wire. Its `traits` say who may send it, what it changes for an application (a replay
+only passes on earlier changes), what the mount does with it if it has leased the inode, whether it runs while a
+metaserver's disk is full, and whether the kernel may cache what it concerns.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Requests for advisory flock(2) and fcntl(2) locks."""
+"""Requests for advisory flock(2) and fcntl(2) locks.
+
+Under a *delegation*, the only mount that locks a file grants those locks itself, without asking the metaserver. In the
+`traits`, `under_lease` says what a mount with a write lease on the file does: send its journal and give up the lease
+before the command (RELEASE_FIRST), or send the command at once (KEEP_LEASE). `when_full` refers to a metaserver's disk.
+`attributes` explains the other traits.
+"""
 
 from __future__ import annotations
 

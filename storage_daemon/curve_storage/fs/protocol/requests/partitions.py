@@ -1,4 +1,9 @@
-"""Requests that create, describe, export, import and delete a whole partition."""
+"""Requests that create, describe, export, import and delete a whole partition.
+
+`tag` identifies a request's type on the wire. `when_full` says whether a command runs or waits while a metaserver's
+disk is full. Only administrators may send a `privileged` query. The other traits of a query concern the caches of
+mounts, which these queries do not use. A *dump* is an exported copy of the metadata.
+"""
 
 from __future__ import annotations
 

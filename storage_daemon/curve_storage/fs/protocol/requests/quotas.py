@@ -1,4 +1,8 @@
-"""Requests for quotas and quota directories."""
+"""Requests for quotas and quota directories.
+
+In `traits`, `when_full` says whether a command runs or waits while the metaserver's disk is full. A query is
+`privileged` if it needs an administrator's token. Its other traits say which caches of a mount may keep the reply.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,7 @@ class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
 class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
     """Return one page of the quota directories whose inode number is greater than `after`.
 
-    With `removed`, return those that have been permanently deleted, but to which space is still charged.
+    With `removed`, return those that have been permanently deleted, but whose data still takes space.
     """
 
     after: Number = 0

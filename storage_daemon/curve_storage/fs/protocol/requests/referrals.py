@@ -7,7 +7,8 @@ directory in another partition thus has its referral, and no name exists twice.
 
 A referral is an entry that sends clients to the other partition. Its *ticket* is higher than that of all earlier ones.
 
-`when_full` says whether a command runs or must be retried while a metaserver's disk is full.
+`when_full` says whether a command runs or must be retried while a metaserver's disk is full. The commands need an
+administrator's token. The `QueryTraits` here say that any mount may send the queries, and that nothing caches a reply.
 """
 
 from __future__ import annotations

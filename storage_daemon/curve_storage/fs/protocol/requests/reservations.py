@@ -2,7 +2,8 @@
 
 A *staged* write has been acknowledged, but is only on the node's disk. Both commands run even while a metaserver's disk
 is full. A mount with a write lease sends `ReserveQuota` at once, but `RecallReservations` only after it has sent its
-journal and released the inode.
+journal and released the inode. The `traits` of each command declare these rules. `Changes.NOTHING` means that it
+changes no file, and `kernel_caches` says whether the kernel may cache an inode from its reply.
 """
 
 from __future__ import annotations

@@ -45,7 +45,10 @@ class AddRestoredItems(BaseCommand[Reply], tag=112):
 
 
 class FinishRestore(BaseCommand[Reply], tag=113):
-    """Give a fully restored quota directory its name in the root. Fails with EEXIST if the name is taken."""
+    """Give a fully restored quota directory its name in the root. Fails with EEXIST if the name is taken.
+
+    `max_bytes` and `max_files` become its quota, and `origin` names the snapshot or backup that it was built from.
+    """
 
     ino: Number
     name: bytes

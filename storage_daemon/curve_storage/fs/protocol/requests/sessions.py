@@ -1,4 +1,11 @@
-"""Requests that start, renew and end the sessions of mounts and maintenance workers."""
+"""Requests that start, renew and end the sessions of mounts and maintenance workers.
+
+A *staged* write is on the node's disk and not yet in the object store. A *reservation* is quota set aside for such
+writes. The *store table* is the versioned list of the file system's object stores.
+
+A request's `traits` say who may send it and how it is treated. Here, all commands RUN even if a metaserver's disk is
+full. KEEP_LEASE lets a command overtake the mount's journal, whereas RELEASE_FIRST sends the journal first.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 A *chunk* is 64 MiB of a file here, and no slice spans two of them. The `traits` of a request declare how mounts and
 metaservers treat it, such as who may send it and whether it still runs on a full disk (`when_full`). Under a write
 lease, a mount either records a command in its journal, or releases the lease before it sends it (`under_lease`).
+
+With `local_copy`, a mount answers a query itself under a write lease, and with `read_cache` under a read lease.
+`kernel_caches` says whether its kernel may cache the reply. A `privileged` query needs an administrator's token.
 """
 
 from __future__ import annotations

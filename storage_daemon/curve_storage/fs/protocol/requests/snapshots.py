@@ -13,6 +13,10 @@ A client takes a snapshot with these requests (see `fs.snapshots.capture`):
     AddSnapshotPage   The client stores what it reads with `ReadView`, one page at a time.
     EndCapture        The partitions stop keeping removed slices.
     CommitSnapshot    Partition 0 gives the snapshot its name.
+
+In `traits`, `when_full` says whether a command runs or waits while the metaserver's disk is full. Commands with
+`maintenance_traits` belong to a *session*, the record that a partition keeps for the client. No cache of a mount keeps
+the reply to any of the queries.
 """
 
 from __future__ import annotations

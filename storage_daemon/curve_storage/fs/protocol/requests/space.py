@@ -3,6 +3,9 @@
 The maintenance worker frees two kinds of data. *Hidden* bytes were overwritten or truncated, and wait for compaction.
 *Pending* bytes wait for garbage collection. *Inline* data is stored in the metadata instead of the object store, and an
 *orphaned* object is one that no metadata refers to. Each request's `traits` say who may send it and how it is handled.
+
+`WhenFull.RUN` lets a command run even while a metaserver's disk is full. A *dump* is an export of the metadata by
+`curve fs dump`, which refers to objects without copying them.
 """
 
 from __future__ import annotations

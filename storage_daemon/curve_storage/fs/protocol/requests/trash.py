@@ -2,6 +2,9 @@
 
 An *entry* of the trash stands for one removed name, or for one deleted quota directory. To *purge* an entry is to
 delete it permanently. It *expires*, and is purged, when it has been in the trash for the retention time.
+
+A request's `traits` say who sends it and whether mounts cache its reply. With `WhenFull.RUN`, a command runs even while
+a metaserver's disk is full. `tag` identifies the request's type in its encoding.
 """
 
 from __future__ import annotations
