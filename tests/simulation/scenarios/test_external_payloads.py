@@ -303,6 +303,40 @@ def test_retry_at_a_new_leader_does_not_hide_the_damage_to_the_only_copy_of_an_i
         writer.verify()
 
 
+def write_without_followers(writer: Writer, offsets: list[int]) -> list[LogEntry]:
+    """Stop both followers, start large writes together, and return the entries that the leader appends for them."""
+    leader, *followers = writer.roles()
+    for machine in followers:
+        writer.world.kill(machine.process, power=True)
+    log = leader.host.engine.groups[COPYSET].raft.log
+    block = b"together" * (BLOCK_SIZE // 8)
+    for offset in offsets:
+        writer.expected.update(dict.fromkeys(range(offset, offset + SIZE, BLOCK_SIZE), block))
+    data = block * (SIZE // BLOCK_SIZE)
+    writer.run(lambda device: asyncio.gather(*[device.write(offset, data) for offset in offsets]), wait=False)
+    writer.wait(0.2)
+    return [entry for entry in log.entries if entry.index > log.commit]
+
+
+@pytest.mark.parametrize(("offsets", "appended"), [([0, SIZE], 2), ([0, SIZE - BLOCK_SIZE], 1)])
+def test_writes_to_one_chunk_wait_for_a_commit_only_if_they_overlap(offsets: list[int], appended: int) -> None:
+    with cluster() as writer:
+        assert len(write_without_followers(writer, offsets)) == appended
+
+
+def test_uncommitted_write_to_the_next_blocks_does_not_hide_the_damage_to_the_only_copy() -> None:
+    with cluster() as writer:
+        (leader, *followers), world = writer.roles(), writer.world
+        assert len(write_without_followers(writer, [0, SIZE])) == 2
+        flip_bit(leader, SIZE - BLOCK_SIZE)
+        world.kill(leader.process, power=True)
+        leader.process.start()
+        followers[0].process.start()
+        writer.wait(10.0)
+        followers[1].process.start()
+        writer.verify()
+
+
 def test_overlapping_large_writes_in_flight_complete_without_delay() -> None:
     async def write_together(device: BlockVolume) -> None:
         await asyncio.gather(*[device.write(0, bytes(SIZE)) for _ in range(4)], device.write(SIZE, bytes(BLOCK_SIZE)))

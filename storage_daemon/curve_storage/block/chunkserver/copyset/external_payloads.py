@@ -176,12 +176,13 @@ class ExternalPayloads:
         return chunk is None or not chunk.written_mask & mask_of(target.offset, target.length)
 
     def may_destroy(self, other: LogEntry, entry: LogEntry) -> int:
-        """Return the mask of the blocks that the entry `other` can change in the file with the payload of `entry`.
+        """Return the mask of the blocks of the payload of `entry` that the entry `other` can change.
 
-        The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost.
+        The caller of `load` uses this to tell blocks that a later entry has replaced from blocks that are lost. Unless
+        the mask is empty, `other` also waits until `entry` is committed, so it must not name the chunk's other blocks.
         """
         target = commands.parse_written_range(entry.header)
-        return 0 if target is None else changed_blocks(other, target)
+        return 0 if target is None else changed_blocks(other, target) & mask_of(target.offset, target.length)
 
     def recover(self, entries: Sequence[LogEntry]) -> None:
         """Reserve again the blocks and files of the log's entries with external payloads, after a restart."""
