@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -51,6 +52,13 @@ KEYS = tuple(job.key for job in JOBS)
 NEW_OFFSETS = ("--randrepeat=0",)
 """The fio options that make each run of a random job use other offsets."""
 SEQUENTIAL_WRITES = ("--rw=write", "--bs=1M", "--iodepth=4")
+_HUGE_PAGE_ALIGNMENT = f"--iomem_align={2 * 2**20}"
+_HUGE_PAGE_VARIABLES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+"""With the alignment, this puts fio's buffers into transparent huge pages, if the kernel has them.
+
+A loop device takes at most 128 pieces of memory in one request. With ordinary pages, it therefore passes on a request
+of 1 MiB whole or in halves, depending on how fragmented the memory is, and two runs would not do the same work.
+"""
 
 
 @dataclass(frozen=True)
@@ -104,9 +112,11 @@ def run(
         "fio", f"--name={job.key}", f"--size={size}", "--randrepeat=1", "--refill_buffers", "--group_reporting",
         "--numjobs=1", "--lat_percentiles=1", "--clat_percentiles=0", "--output-format=json", f"--output={report}",
         f"--runtime={runtime * 1000:.0f}ms", *([] if once else ["--time_based"]), *target_arguments(target, place),
-        *job.arguments, *extra,
+        _HUGE_PAGE_ALIGNMENT, *job.arguments, *extra,
     ]  # fmt: skip
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=runtime + 180)
+    done = subprocess.run(
+        argv, capture_output=True, text=True, timeout=runtime + 180, env=os.environ | _HUGE_PAGE_VARIABLES
+    )
     text = report.read_text() if report.exists() else ""
     if done.returncode or "{" not in text:
         raise RuntimeError(f"fio {job.key} on {target} failed: {done.stderr.strip() or text[:500]}")
