@@ -42,7 +42,7 @@ HOT = {
     " segment_pool segment_reader shared_log writer",
     "fs.client": "admission filesystem handle_bits handles kernel_view lock_delegations locks open_file page_cache"
     " unlinked_files write_budget write_errors",
-    "fs.client.data": "extents reader slice_ranges staging",
+    "fs.client.data": "extents read_ahead reader slice_ranges staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",
     "fs.client.write_behind": "acquisition client entry_fetching lease lease_context lease_policy lease_table"
