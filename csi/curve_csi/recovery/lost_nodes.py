@@ -185,13 +185,15 @@ class LostNodeRecovery:
         driver_mounts = [each for each in holder.mounts if Path(each.path).is_relative_to(self._mounts)]
         volumes = _fenceable_volumes(holder, node_pods, attachments)
         plan = pod_policy.plan(node_pods, volumes, {each.filesystem for each in driver_mounts})
-        # A pod is `recreated` only because a mount is in the plan, so such pods need no test of their own here.
         mounts = _planned_mounts(plan, driver_mounts)
+        # Fence unless the plan is empty. `moved` pods are force-deleted to run elsewhere. `recreated` pods cannot move,
+        # but lose a mount that they share with a moved pod. That mount is in `mounts`, so they need no test here.
         if plan.volumes or mounts or plan.moved:
             plan = await self._fence(name, plan, mounts)
             mounts = _planned_mounts(plan, mounts)
-        # What could not be fenced has left the plan, which may now be empty. A `recreated` pod stays in it if its mount
-        # was fenced, even if that mount has left the plan with a pod that cannot be moved yet.
+        # Test again, because what could not be fenced has left the plan. Now `recreated` can be all that remains.
+        # Say moved pod A and recreated pod B share a mount, which was fenced, but A's block volume could not be. A
+        # leaves the plan, and takes its volume and the mount with it. B's mount is dead, so B must still be deleted.
         if plan.volumes or mounts or plan.moved or plan.recreated:
             plan = await self._move_pods(inventory, holder, plan, mounts, attachments)
         for pod, reason in plan.left:

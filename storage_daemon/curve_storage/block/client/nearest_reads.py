@@ -3,20 +3,35 @@
 `wire.replica_reads` describes the protocol. `read_index` decides what is safe, and `replica_speed` what is fast. Only a
 reply with data is believed. After any other outcome the read goes to the leader, where `DataPath` handles all errors.
 
-A *read index* is a log index from the leader, which the replica applies before it answers. It *covers* the reads that
-began before it was requested, and with a *read lease* also later ones, for a short time. It stops covering the blocks
-that a request to the leader *touches*. Even a read does that, because it can reveal an unacknowledged write.
+A read must not return older data than a request that ended before it began. Three rules ensure that.
 
-A replica's *stamp* is a random number that changes whenever its files may have got ahead of its applied entries. An
-index is valid only for a stamp that was known before it was requested. The stamp 0 means that none is known yet.
+1. A replica can lag. The client therefore gets a *read index*, a log index that includes every committed write, from
+   the leader. The replica applies it before it answers. The index *covers* the reads that began before it was
+   requested: it is safe for them.
+
+2. A volume's only writer also gets a *read lease*: no other node writes for a second. The index then covers later reads
+   too, except of blocks that this client has since *touched*, by writing or reading them at the leader. Even a read
+   counts, because it can reveal an unacknowledged write. For example:
+
+       0.0 s  The client requests an index, and gets 100 with a lease.
+       0.1 s  It writes block A, as entry 101. That touches A.
+       0.2 s  It reads B from the replica, but A from the leader, because the replica may still be at 100.
+       0.6 s  It renews the index, and gets 101, which covers A again.
+
+3. A replica's files can be ahead of its applied entries, after a restart, a Raft snapshot or a repair. Say it is at 100
+   and repairs A from a peer at 120. A read sees A as of 120, but once entry 110 rewrites A, the next sees older data.
+   Each such event therefore changes the replica's *stamp*, a random number. To a read with another stamp, it replies
+   with its own and no data. Only then does the client request a new index, which is thus at least 120. One requested
+   earlier could predate the repair. The client starts with the stamp 0, which no replica has.
 
 A small read never waits for a read index, because the leader could answer the read itself in that time. It goes to the
 leader, and the index is renewed in the background. A client without a read lease needs a new index for each read, so
 only its large reads go to the nearest replica. That is the case for read-only and shared volumes.
 
-This read lease is unrelated to that of a shared file system. The *epoch* is the number by which writers are fenced.
-A read lease protects against other nodes, not against another process with the same epoch. The volume host lets only
-one process at a time serve a volume, and its data processes are the only clients that give their `Cluster` a node.
+Requests identify the writer, so that a fenced one is rejected: the *epoch* rises when the volume is attached to another
+node, and the *generation* when it is opened for writing within an epoch. A read lease protects against other nodes, not
+against another process with the same epoch. The volume host lets only one process at a time serve a volume, and its
+data processes are the only clients that give their `Cluster` a node.
 """
 
 from __future__ import annotations
@@ -352,11 +367,13 @@ class NearestReads:
         """Send a batch once. `on_done` gets the data of all its reads, or None if they must be repeated."""
         session = self._session
         index = batch.index
+        # The zeros are `sn`, a snapshot sequence number (0 reads the present contents), and `low`, which is for writes.
         parts = [
             _pack_prefix(index.index, index.stamp),
             _pack_vector(batch.route.group, session.volume_id, session.epoch, session.generation, 0, 0),
         ]
         for request in batch.requests:
+            # An extent's own sequence number is 0 in every read.
             parts.append(_pack_extent(request.chunk, 0, request.offset, request.length))
 
         def on_outcome(reply: Reply | None, error: BaseException | None) -> None:
@@ -380,7 +397,8 @@ class NearestReads:
         if reply is None or len(reply.meta) != _STAMP_SIZE:
             self._avoid(route, index)
             return None
-        # Later reads use another replica or stamp, and could return older data than this reply has.
+        # A replica may answer with newer data than the index demands, say as of entry 120 for the index 100. That is
+        # safe only while later reads go to the same replica with the same stamp. Another one may still be at 105.
         if self._is_replaced(route, index):
             return None
         stamp: int = _unpack_stamp(reply.meta)[0]

@@ -281,9 +281,12 @@ class FilesystemOperations(Operations):
         await self._files.pages.drop_if_stale(inode)
         # This is true only for the first reply that tells the kernel of another mount's write to an open file.
         is_changed_by_other_mount = self._files.pages.announce_version(inode)
-        # The kernel learns of such a change from this reply, and without it reads on with its old size and pages. It
-        # discards a reply if the inode is invalidated before it has processed that reply. This mount invalidates only
-        # what the kernel may have cached, so forbidding the caching protects the reply.
+        # That reply must not be cacheable, or it could be lost:
+        # 1. This mount sends it, and records that the kernel may have cached the inode.
+        # 2. The other mount writes again, so this mount invalidates the inode. It first waits for the kernel to
+        #    process the reply, but can only infer that moment.
+        # 3. If the invalidation comes first, the kernel discards the reply, and reads on with its old size and pages.
+        # This mount invalidates only what the kernel may have cached, so an uncacheable reply does not lead to step 2.
         if is_changed_by_other_mount or not may_cache:
             caching.is_cacheable = False
         return self._replies.attributes(inode, caching, is_getattr=True)
@@ -335,8 +338,11 @@ class FilesystemOperations(Operations):
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
-        # Adding O_DIRECT commits a resent write at once. The previous process may have stored its own copy of the write
-        # on the node's disk. Another mount could see that copy and overwrite it, which a late second copy would undo.
+        # Adding O_DIRECT commits a resent write before it is answered. Otherwise this could happen:
+        # 1. The previous process stores the write on the node's disk, and dies before it answers.
+        # 2. This process stores the resent write there as a second copy, and answers.
+        # 3. The first copy is committed. Another mount sees it, and overwrites it.
+        # 4. The second copy is committed, which undoes the other mount's newer write.
         flags = request.flags | os.O_DIRECT if request.resent else request.flags
         # WRITE_CACHE marks the writeback of a memory mapping's dirty pages, as opposed to a write(2).
         if request.write_flags & abi.WRITE_CACHE:

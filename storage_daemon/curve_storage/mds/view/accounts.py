@@ -18,15 +18,29 @@ ALL_TENANTS = ""
 class Account(NamedTuple):
     """The pool space that is charged to one volume and its snapshots, in bytes per replica.
 
+    `held`, `retained` and `reclaimable` are not added to `charged`. They describe parts of it, here in GiB:
+
+        Volume                                                          charged  held  retained  reclaimable
+        Exists with size 10, and has overwritten 3 since a snapshot     13       3     0         0
+        The same, but only a clone in the trash needs that snapshot     13       3     0         3
+        In the trash, stores 12, and has no snapshots or clones         12       0     0         12
+        In the trash, stores 12, of which a snapshot in use needs 10    12       any   10        2
+        The same, but a clone in use reads 6 of those 10                6        any   4         2
+        The same, but purged                                            4        any   4         0
+
+    `held` can thus overlap with `reclaimable`, but `retained` cannot. A deleted volume's charge does not depend on
+    `held`. The 6 GiB that the clone reads count within the clone's size, and are not charged twice.
+
     Attributes:
         need: Why the volume's data is kept: something IN_USE needs it, only the TRASH does, or NONE as it is freed.
         snapshot_need: Why the data of its snapshots is kept.
-        charged: What counts against the pool: the size plus `held`, or for a deleted volume what it stores.
+        charged: What counts against the pool: the size plus `held`, or for a deleted volume as shown above.
         held: What it stores only for its snapshots.
         reclaimable: The part of `charged` that purging the trash would free.
         deleted_ms: When the volume or the last of the deleted clones that need its data was deleted.
         shared: What an existing volume reads from each of its sources.
-        limit: The most that `held` should be for an existing volume.
+        limit: The most that `held` should be: a percentage of the size, or 0 for a deleted volume. It is checked when
+            a snapshot or clone is taken, as is that a tenant's total `retained` is within its total `limit`.
         retained: The part of a deleted volume's `charged` that snapshots and clones in use need. 0 for an estimate.
         excess: By how much an existing volume and its snapshots store more than its size, which may be negative.
             If an overcommitted pool runs out of space, the writes of the volumes with the largest excess wait first.

@@ -6,12 +6,24 @@ already committed. Everything goes only to the page cache, until a *checkpoint* 
 A write normally takes two steps. `write_file` queues it, and after the clients have their replies, `flush_applied`
 writes the queue to the files. All other changes take effect at once, so their callers flush the queue first.
 
+A replica can lack data. A *repair* then *fetches* it from a peer, and stores it with `install`:
+
+    State            Meaning                                                Contents
+    never written    The chunk does not exist, or the block is unwritten.   zeros; nothing is lacking
+    missing chunk    The chunk exists, but has no file here.                must be fetched
+    bad block        The file does not have the block's current contents.   must be fetched
+    corrupted block  A bad block that needs an up-to-date peer.             must be fetched
+
+For a corrupted block, the peer must have applied as much as this replica. For data that was dropped when the peers had
+reached entry 100, a peer at 100 will do, even if this replica is at 500 by now.
+
 If the disk has no space for a change, it waits in memory as a *deferred write*, and so do all later changes to the same
-chunk. The blocks that it covers are marked as *bad*, which keeps reads away from their old contents. A deferred write
-ends when space appears (`retry_deferred`), or when the peers have proved that they have the data (`drop_deferred`).
+chunk. The blocks that it covers are marked as bad, which keeps reads away from their old contents. A deferred write
+ends when space appears (`retry_deferred`), or is dropped when the peers have proved that they have it
+(`drop_deferred`).
 
 A *file* is a chunk's ordinary, preallocated file, or a *layer*: a sparse file with a chunk's writes after a snapshot.
-A *missing* chunk has no file here. `sn` is the volume's snapshot sequence number, which is stored in the file's header.
+`sn` is the volume's snapshot sequence number, which is stored in the file's header.
 
 An *external payload* is the data of a large write that was put into unwritten blocks of the chunk file, instead of the
 log, before its entry was applied. Discarded blocks look unwritten, but a replay after a crash would repeat the write
@@ -218,7 +230,8 @@ class ReplicaFiles:
             # The blocks must be fetched from a peer that has this write. Marking them as corrupted, and not merely as
             # bad, demands a peer that has applied as much as this replica.
             chunk.mark_corrupted(change.blocks)
-            # Unlike other writes, this leaves the blocks bad, so a running repair would install their old contents.
+            # A fetch in flight may bring the contents from before this write. `install` skips blocks that were
+            # rewritten, but these are still bad. So make the running repairs discard what they are fetching.
             self.chunks.invalidate_fetches()
             return True
         if change.data is not None:
@@ -290,8 +303,8 @@ class ReplicaFiles:
         """Keep external payloads out of the chunks for which a checkpoint has changes that a restart would repeat.
 
         A restart writes the checkpoint's deferred changes again, which would destroy a payload in their place. Nothing
-        is discarded here, but `on_discard` gives the same protection. With the index `meta.index + 1`, it lasts until a
-        later checkpoint has replaced this one.
+        is discarded here, but `on_discard(chunk, index)` keeps payloads out until a checkpoint includes entry `index`.
+        If `meta` is at entry 100, the index 100 would let `meta` itself end the protection. 101 takes a later one.
         """
         for chunk_id in sorted({chunk_id for chunk_id, _ in meta.deferred}):
             self.payloads.on_discard(chunk_id, meta.index + 1)
@@ -330,6 +343,7 @@ class ReplicaFiles:
             DiskFailed: A read or write failed.
             StoreReadOnly: There is no space for the blocks.
         """
+        # `materialize` gives a missing chunk a file in which all blocks are bad. It fails if there is no space.
         if chunk_id in self.chunks.missing_chunks and not self.chunks.materialize(chunk_id):
             return 0
         chunk = self.chunks.get(chunk_id)

@@ -67,7 +67,10 @@ class EvictSession(BaseCommand[Reply], tag=34):
 
 
 class RenewMaintenance(BaseCommand[RenewReply], tag=48):
-    """Start a maintenance session or keep it alive. The fields are as in `RenewSession`."""
+    """Start a maintenance session or keep it alive.
+
+    The fields are as in `RenewSession`, except that there is no `limit`, and `stores_version` is always recorded.
+    """
 
     stores_version: Number = 0
     oldest_object: Number = 0
@@ -78,14 +81,25 @@ class RenewMaintenance(BaseCommand[RenewReply], tag=48):
 class RenewSession(BaseCommand[RenewReply], tag=4):
     """Keep the mount's session alive. The reply says whether the mount was out of contact for too long (overdue).
 
+    Only the mount's registration and its periodic renewals set `limit`. Other renewals have a single purpose and leave
+    the remaining fields at their defaults. Without `limit`, `stores_version` and `open_files_reported` are therefore
+    not recorded: the default version 0 would replace the one that the mount has acknowledged.
+
+    Garbage collection must spare unlinked files that are still open. A mount reports them in each round like this:
+
+        RenewSession(open_inos=[7, 9])                          keep these; sent once for each batch, if there are any
+        RenewSession(limit=..., open_files_reported=True, ...)  the report is complete, so it needs no others
+
     Attributes:
-        open_inos: The unlinked files that the mount still has open.
+        open_inos: Unlinked files that the mount still has open. They add to those that it has reported before.
         limit: Milliseconds without contact after which the mount is overdue. 0 leaves the limit unchanged.
         resume: Declares that an overdue mount has given up its staged writes and may write again.
         open_files_reported: Declares that the mount has reported all its open, unlinked files since it last set this.
         stores_version: Declares that the mount uses at least this version of the store table, also for all uploads
-            that are in progress. It is ignored unless `limit` is set.
-        oldest_object: Declares that the mount will commit no object with a lower number, not even from a journal.
+            that are in progress. The drain of an object store waits for that.
+        oldest_object: Promises that the mount will commit no object with a lower number, not even from a journal.
+            A mount numbers the objects that it uploads, and *commits* one by making it part of a file. After a promise
+            of 50, its uncommitted objects below 50 may be deleted as orphans. 0 promises nothing.
     """
 
     open_inos: InoList = []
