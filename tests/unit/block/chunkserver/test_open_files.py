@@ -16,15 +16,19 @@ from typing import Any
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset import state_machine
+from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
+from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile, FileHandle
 from curve_storage.block.chunkserver.disk.open_limit import ProcessLimits, open_file_limit, process_limits
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity import verified_read
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
 from curve_storage.consensus.host.raft_host import RaftHost
-from curve_storage.errors import DiskFailed, InvalidArgument, Unavailable
+from curve_storage.errors import Aborted, DiskFailed, InvalidArgument, StoreReadOnly, Unavailable
 from curve_storage.units import BLOCK_SIZE, GiB, MiB
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
@@ -128,12 +132,132 @@ async def test_failed_checkpoint_leaves_no_unsynced_file_behind_although_others_
         chunks.flush(file)
     for chunk in range(6, 18):
         apply(machine, parts.write(chunk, 0, block(chunk), chunk))
-    assert all(file.stale for file in taken)
-    synced: set[str] = set()
-    monkeypatch.setattr(os, "fdatasync", lambda descriptor: synced.add(os.readlink(f"/proc/self/fd/{descriptor}")))
+    assert not any(file.stale for file in taken)
+    synced = record_syncs(monkeypatch)
     chunks.put_back_dirty(taken)
     await machine.checkpoint()
     assert synced >= {str(file.path) for file in taken}
+
+
+def record_syncs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Return a set that receives the path of each file that is synced from now on."""
+    synced: set[str] = set()
+    monkeypatch.setattr(os, "fdatasync", lambda descriptor: synced.add(os.readlink(f"/proc/self/fd/{descriptor}")))
+    return synced
+
+
+@pytest.mark.parametrize("is_written_again", [False, True])
+async def test_file_whose_checkpoint_sync_fails_never_returns_its_old_data(
+    is_written_again: bool, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The checkpoint's thread has consumed the error, so an early sync of the same file succeeds."""
+    machine = parts.Disk(tmp_path / "data", files=24, open_limit=4).create()
+    write_to_chunks(machine, parts, 1)
+    await machine.checkpoint()
+    first = machine.chunks.get(1)
+    on_disk = os.pread(first.fd, DATA_START + BLOCK_SIZE, 0)
+    apply(machine, parts.write(1, 0, block(77), 2))
+
+    async def lose_pages(*_: object) -> None:
+        if is_written_again:
+            apply(machine, parts.write(1, 8 * MiB, block(78), 3))
+        for chunk in range(2, 21):
+            apply(machine, parts.write(chunk, 0, block(chunk), 2 + chunk))
+        os.pwrite(first.fd, on_disk, 0)
+        raise OSError(errno.EIO, "lost")
+
+    monkeypatch.setattr(state_machine, "sync_files", lose_pages)
+    with pytest.raises(DiskFailed):
+        await machine.checkpoint()
+    assert machine.is_bad(machine.chunks.get(1), 0)
+
+
+async def test_files_that_had_to_stay_open_for_a_checkpoint_are_closed_or_counted_after_it(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = parts.Disk(tmp_path / "data", files=24, open_limit=4)
+    machine = disk.create()
+    write_to_chunks(machine, parts, 4)
+
+    async def write_meanwhile(*_: object) -> None:
+        for chunk in range(5, 21):
+            apply(machine, parts.write(chunk, 0, block(chunk), chunk))
+        apply(machine, parts.write(1, 0, block(77), 21))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(state_machine, "sync_files", write_meanwhile)
+        await machine.checkpoint()
+    assert sum(map(machine.chunks.is_open, range(1, 21))) == len(machine.context.files) <= 6
+    await machine.checkpoint()
+    assert content(disk.load(), 1, 0, BLOCK_SIZE) == block(77)
+
+
+async def test_no_checkpoint_succeeds_after_one_whose_sync_has_failed(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A peer's fetch or a Raft snapshot can be waiting for the lock, and runs before the process has stopped."""
+    errors = [OSError(errno.EIO, "lost")]
+
+    def fail_once(_: int) -> None:
+        if errors:
+            raise errors.pop()
+
+    disk = parts.Disk(tmp_path / "data")
+    machine = disk.create()
+    write_to_chunks(machine, parts, 1)
+    monkeypatch.setattr(os, "fdatasync", fail_once)
+    results = await asyncio.gather(machine.checkpoint(), machine.checkpoint(), return_exceptions=True)
+    assert disk.load().durable_index() == 0
+    assert all(isinstance(result, DiskFailed) for result in results)
+
+
+async def test_files_of_a_cancelled_checkpoint_are_synced_by_the_next(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = parts.Disk(tmp_path / "data", files=24).create()
+    write_to_chunks(machine, parts, 20)
+    cancelled = asyncio.ensure_future(machine.checkpoint())
+    await asyncio.sleep(0)
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    synced = record_syncs(monkeypatch)
+    await machine.checkpoint()
+    assert synced >= {str(machine.chunks.get(chunk).path) for chunk in range(1, 21)}
+
+
+async def test_blocks_of_a_repair_that_runs_out_of_space_are_synced(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A peer drops its own copy of a block that this replica reports as durable."""
+    machine = parts.Disk(tmp_path / "data").create()
+    write_to_chunks(machine, parts, 1)
+    file = machine.chunks.get(1)
+    file.mark_bad([0, 1])
+    await machine.checkpoint()
+    monkeypatch.setattr(ChunkDirectory, "has_space", lambda _self, _chunk, offset, _length: offset == 0)
+    with pytest.raises(StoreReadOnly):
+        machine.install(1, 0, [1, 1], block(1) + block(2))
+    assert file.bad == {1}
+    synced = record_syncs(monkeypatch)
+    await verified_read.ensure_durable(machine, FetchRequest(machine.group, 1, 0, BLOCK_SIZE, 0, durable=True))
+    assert str(file.path) in synced
+
+
+async def test_raft_snapshot_records_the_bad_blocks_of_a_file_that_is_closed_during_the_copy(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """Otherwise the next snapshot omits those blocks again."""
+    machine = parts.Disk(tmp_path / "data").create()
+    write_to_chunks(machine, parts, 1)
+    await machine.checkpoint()
+    file = machine.chunks.get(1)
+    head = bytearray(file.encode_head())
+    os.pwrite(file.fd, b"corrupt", DATA_START)
+    (tmp_path / "received").touch()
+    merger = ChunkMerger(machine, 1, FileHandle(tmp_path / "received"), head, lambda: machine.chunks.close(file))
+    with pytest.raises(Aborted):
+        await merger.fill()
+    assert machine.chunks.with_bad_blocks() == [1]
 
 
 async def test_read_whose_file_is_closed_again_and_again_reports_no_corruption(

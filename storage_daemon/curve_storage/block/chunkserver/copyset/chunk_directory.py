@@ -91,7 +91,11 @@ class ChunkDirectory:
         # the thread has read may be outdated. Its entry is then removed, so that the result is dropped.
         self._opening: dict[int, asyncio.Future[ChunkFile | None]] = {}
         self.sync_error: OSError | None = None
-        """The error of a failed `sync_now`. The kernel reports it only once, so the next checkpoint must raise it."""
+        """The error of a failed sync. The kernel reports it only once, so every later checkpoint must raise it."""
+        # The files that a checkpoint has flushed, until their sync has succeeded.
+        self._syncing: set[ChunkFile] = set()
+        # Those of them that would have been closed otherwise.
+        self._close_after_sync: list[ChunkFile] = []
         self._spare: set[int] = set()
         self.pinned: set[int] = set()
         self.missing = MissingData()
@@ -445,8 +449,12 @@ class ChunkDirectory:
         return old_path
 
     def close(self, chunk: ChunkFile) -> None:
-        """Close a chunk's file, which must have no unsynced changes. Its next use reopens it."""
-        if self._chunks.get(chunk.id) is chunk:
+        """Close a chunk's file, which must not be dirty, as soon as it is synced. Its next use reopens it."""
+        if chunk in self._syncing:
+            # If the sync fails, the file may have its old data and its old checksums. Only those in memory reveal that.
+            self._files.exempt(chunk)
+            self._close_after_sync.append(chunk)
+        elif self._chunks.get(chunk.id) is chunk:
             self._chunks[chunk.id] = None
             self.missing.on_closed(chunk)
             self._files.remove(chunk)
@@ -493,7 +501,10 @@ class ChunkDirectory:
         return bool(self._dirty) or bool(self._synced_early)
 
     def take_dirty(self) -> list[ChunkFile]:
-        """Return and clear the list of chunks changed since the last call. The caller must `flush` and sync each."""
+        """Return and clear the list of chunks changed since the last call.
+
+        The caller must `flush` and sync each, and then call either `end_sync` or `put_back_dirty`.
+        """
         taken = self._dirty
         self._synced_early = set()
         self._dirty = []
@@ -509,7 +520,21 @@ class ChunkDirectory:
             return None
         # Any change from here on belongs to the next checkpoint.
         chunk.dirty = False
+        self._syncing.add(chunk)
         return chunk.flush()
+
+    def end_sync(self) -> None:
+        """Allow the files that `flush` has returned to be closed again, unless a sync has failed."""
+        if self.sync_error is not None:
+            return
+        postponed = self._close_after_sync
+        self._close_after_sync = []
+        self._syncing.clear()
+        for chunk in postponed:
+            if chunk.dirty and not chunk.stale:
+                self._files.add(self, chunk)
+            else:
+                self.close(chunk)
 
     def sync_now(self, chunk: ChunkFile) -> bool:
         """Sync a dirty chunk ahead of its checkpoint, blocking the event loop, and return whether that worked."""
@@ -539,8 +564,8 @@ class ChunkDirectory:
         # `mark_dirty` would skip the chunks that were taken but not flushed, because their flag is still set.
         waiting = set(self._dirty)
         for chunk in chunks:
-            # The chunk may have been deleted, closed or replaced since it was taken, so look up its present file.
-            current = self.get(chunk.id)
-            if current is not None and current not in waiting:
-                current.dirty = True
-                self._dirty.append(current)
+            # A stale file has been deleted, replaced, or synced and closed.
+            if not chunk.stale and chunk not in waiting:
+                chunk.dirty = True
+                self._dirty.append(chunk)
+        self.end_sync()

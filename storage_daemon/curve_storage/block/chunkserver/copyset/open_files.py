@@ -57,6 +57,10 @@ class OpenFiles:
         chunk.stale = True
         self._queue.pop(chunk, None)
 
+    def exempt(self, chunk: ChunkFile) -> None:
+        """Stop counting a file that must stay open for a checkpoint. Its owner later closes it or adds it again."""
+        self._queue.pop(chunk, None)
+
     def trim(self) -> None:
         """Close some idle chunk files if too many are open. This also runs after each checkpoint."""
         scan = min(_MAX_TRIM_SCAN, len(self._queue))

@@ -99,7 +99,9 @@ class ChunkMerger:
             if bad:
                 # A block that newer log entries have overwritten differs too, but must not be marked as bad.
                 self._check_not_overtaken()
-                # Marking the blocks as bad makes the next snapshot send the whole chunk.
+                # Marking the blocks as bad makes the next snapshot send the whole chunk. The file may have been closed
+                # during the copy, so look it up again.
+                old_file = chunks.get(self._chunk_id)
                 if old_file is not None:
                     old_file.mark_bad(bad)
                     chunks.mark_dirty(old_file)

@@ -366,7 +366,7 @@ class ReplicaFiles:
                     where=str(self.path),
                     todo="Free space on this disk",
                 )
-            repaired += 1
-        if repaired:
+            # Record each block at once, because the next one may fail.
             self.chunks.mark_fetched(chunk)
+            repaired += 1
         return repaired

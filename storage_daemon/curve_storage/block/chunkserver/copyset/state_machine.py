@@ -319,14 +319,14 @@ class Copyset(ReplicaFiles):
             self._reserve_deferred(meta)
             dirty = self.chunks.take_dirty()
             changes = self.changes.encode(self.group, meta.index, meta.term)
+            # If this checkpoint does not complete, the next one is needed even if no chunk is dirty.
+            self._must_rewrite_meta = True
             try:
                 await self._save(meta, changes, dirty)
             except DiskFailed as lost:
                 self.context.on_failed(lost)
                 raise
             except OSError as error:
-                self.chunks.put_back_dirty(dirty)
-                self._must_rewrite_meta = True
                 if error.errno in NO_SPACE:
                     raise self.context.space.exhausted(
                         f"the checkpoint of {self.path.name} cannot be written"
@@ -390,19 +390,28 @@ class Copyset(ReplicaFiles):
             OSError: The kernel refused a write.
             DiskFailed: The kernel accepted data and then failed to write it.
         """
+        try:
+            files = await self._flush_chunks(dirty)
+            try:
+                await sync_files(files, self.context.threads.syncs)
+            except OSError as error:
+                # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
+                self.chunks.sync_error = error
+        except (OSError, asyncio.CancelledError):
+            self.chunks.put_back_dirty(dirty)
+            raise
+        self.chunks.end_sync()
+        if self.chunks.sync_error is not None:
+            raise data_lost(self.chunks.sync_error, self.path) from self.chunks.sync_error
+
+    async def _flush_chunks(self, dirty: list[ChunkFile]) -> list[UnsyncedFile]:
         files: list[UnsyncedFile] = []
         for count, chunk in enumerate(dirty, 1):
             if (file := self.chunks.flush(chunk)) is not None:
                 files.append(file)
             if count % _FLUSHES_PER_YIELD == 0:
                 await asyncio.sleep(0)
-        try:
-            await sync_files(files, self.context.threads.syncs)
-        except OSError as error:
-            # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
-            raise data_lost(error, self.path) from error
-        if self.chunks.sync_error is not None:
-            raise data_lost(self.chunks.sync_error, self.path)
+        return files
 
     # ---- Raft snapshots
 
