@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -66,6 +67,23 @@ def ignore_exception(task: asyncio.Task[Any]) -> None:
     """
     if not task.cancelled():
         task.exception()
+
+
+async def finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
+    """Run `work` to its end. If the caller is cancelled meanwhile, raise CancelledError only then.
+
+    Use this for work in a thread, which cannot be cancelled, if the caller holds a lock for it. After a cancellation,
+    an exception of `work` is dropped.
+    """
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(ignore_exception)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        while not task.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task])
+        raise
 
 
 async def gather_all(works: Sequence[Awaitable[T]]) -> list[T]:

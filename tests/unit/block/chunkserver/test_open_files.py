@@ -225,6 +225,123 @@ async def test_files_of_a_cancelled_checkpoint_are_synced_by_the_next(
     assert synced >= {str(machine.chunks.get(chunk).path) for chunk in range(1, 21)}
 
 
+class HeldCall:
+    """Replaces a blocking function. Its first call waits for `resume`, and then raises `error` if there is one."""
+
+    def __init__(self, function: Callable[..., None], error: OSError | None = None) -> None:
+        self.entered = threading.Event()
+        self.resume = threading.Event()
+        self._function = function
+        self._error = error
+
+    def __call__(self, *arguments: Any) -> None:
+        if not self.entered.is_set():
+            self.entered.set()
+            self.resume.wait(30)
+            if self._error is not None:
+                raise self._error
+        self._function(*arguments)
+
+
+async def cancel_checkpoint_and_take_another(machine: Copyset, held: HeldCall, meanwhile: Callable[[], object]) -> None:
+    """Stopping the server cancels the checkpoint for a peer's fetch while the Raft host still takes its own."""
+    with ThreadPoolExecutor(2) as threads:
+        machine.context.io = machine.context.threads.syncs = threads
+        cancelled = asyncio.ensure_future(machine.checkpoint())
+        assert await asyncio.to_thread(held.entered.wait, 30)
+        meanwhile()
+        second = asyncio.ensure_future(machine.checkpoint())
+        cancelled.cancel()
+        await asyncio.wait([second], timeout=0.5)
+        held.resume.set()
+        await asyncio.gather(cancelled, second, return_exceptions=True)
+    assert cancelled.cancelled()
+
+
+async def test_sync_error_of_a_cancelled_checkpoint_fails_the_next(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = parts.Disk(tmp_path / "data")
+    machine = disk.create()
+    write_to_chunks(machine, parts, 1)
+    held = HeldCall(os.fdatasync, OSError(errno.EIO, "lost"))
+    monkeypatch.setattr(os, "fdatasync", held)
+    await cancel_checkpoint_and_take_another(machine, held, lambda: None)
+    assert disk.load().durable_index() == 0
+    assert disk.failures
+
+
+async def test_cancelled_checkpoint_does_not_replace_a_newer_one(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = parts.Disk(tmp_path / "data")
+    machine = disk.create()
+    write_to_chunks(machine, parts, 1)
+    held = HeldCall(state_machine.write_atomic)
+    monkeypatch.setattr(state_machine, "write_atomic", held)
+    await cancel_checkpoint_and_take_another(machine, held, lambda: apply(machine, parts.write(2, 0, block(2), 2)))
+    assert disk.load().durable_index() == machine.durable_index() == 2
+
+
+async def test_no_checkpoint_succeeds_after_a_failed_sync_of_the_directory(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = parts.Disk(tmp_path / "data")
+    machine = disk.create()
+    write_to_chunks(machine, parts, 1)
+    fail_once = HeldCall(state_machine.fsync_directory, OSError(errno.EIO, "lost"))
+    fail_once.resume.set()
+    monkeypatch.setattr(state_machine, "fsync_directory", fail_once)
+    results = await asyncio.gather(machine.checkpoint(), machine.checkpoint(), return_exceptions=True)
+    assert disk.load().durable_index() == 0
+    assert all(isinstance(result, DiskFailed) for result in results)
+
+
+async def test_files_of_a_checkpoint_that_gets_no_thread_are_synced_by_the_next(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If a peer's fetch has asked for the checkpoint, the error fails only that request."""
+
+    def refuse(*_: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    machine = parts.Disk(tmp_path / "data").create()
+    write_to_chunks(machine, parts, 1)
+    with monkeypatch.context() as patch, pytest.raises(RuntimeError):
+        patch.setattr(machine.context.threads.syncs, "submit", refuse)
+        await machine.checkpoint()
+    synced = record_syncs(monkeypatch)
+    await machine.checkpoint()
+    assert str(machine.chunks.get(1).path) in synced
+
+
+async def test_deleted_dirty_files_keep_no_descriptors(tmp_path: Path, parts: SimpleNamespace) -> None:
+    """The limit of open files does not count them, so nothing would bring the next checkpoint forward."""
+    machine = parts.Disk(tmp_path / "data", files=24, open_limit=4).create()
+    before = len(os.listdir("/proc/self/fd"))
+    for chunk in range(1, 21):
+        apply(machine, parts.write(chunk, 0, block(chunk), 2 * chunk))
+        apply(machine, parts.delete(chunk, 2 * chunk + 1))
+    assert len(os.listdir("/proc/self/fd")) <= before
+
+
+async def test_cancelled_open_keeps_no_descriptor(tmp_path: Path, parts: SimpleNamespace) -> None:
+    machine = parts.Disk(tmp_path / "data").create()
+    write_to_chunks(machine, parts, 1)
+    await machine.checkpoint()
+    machine.chunks.close(machine.chunks.get(1))
+    before = len(os.listdir("/proc/self/fd"))
+    with ThreadPoolExecutor(1) as thread:
+        opening = asyncio.ensure_future(machine.chunks.prefetch(1, thread))
+        await asyncio.sleep(0)
+        opening.cancel()
+    await asyncio.wait([opening])
+    # The task's exception refers to the frames that were cancelled.
+    del opening
+    await asyncio.sleep(0)
+    assert len(os.listdir("/proc/self/fd")) <= before
+
+
 async def test_blocks_of_a_repair_that_runs_out_of_space_are_synced(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

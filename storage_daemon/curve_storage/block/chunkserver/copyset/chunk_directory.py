@@ -237,7 +237,13 @@ class ChunkDirectory:
             opening = asyncio.get_running_loop().run_in_executor(io, _open_ahead, path, self.group, chunk)
             self._opening[chunk] = opening
         # Other tasks may be waiting for the same file, so cancelling this one must not cancel the future.
-        chunk_file = await asyncio.shield(opening)
+        try:
+            chunk_file = await asyncio.shield(opening)
+        except asyncio.CancelledError:
+            # The result may never be collected, and would keep its descriptor. Other tasks open the file with `get`.
+            if self._opening.get(chunk) is opening:
+                del self._opening[chunk]
+            raise
         if self._opening.get(chunk) is opening:
             del self._opening[chunk]
             if chunk_file is not None:
@@ -401,6 +407,7 @@ class ChunkDirectory:
     def delete(self, chunks: Iterable[int]) -> None:
         """Delete chunks, ignoring those that do not exist. Their files are returned to the pool in the background."""
         names = []
+        was_any_dirty = False
         for chunk in chunks:
             self.missing.on_deleted(chunk)
             self._opening.pop(chunk, None)
@@ -409,10 +416,14 @@ class ChunkDirectory:
                 chunk_file = self._chunks.pop(chunk)
                 if chunk_file is not None:
                     self._files.remove(chunk_file)
+                    was_any_dirty = was_any_dirty or chunk_file.dirty
                 if chunk in self.pinned:
                     self._spare.add(chunk)
                 else:
                     names.append(chunk_file_name(chunk))
+        if was_any_dirty:
+            # The list would keep the descriptors open, although the limit of open files no longer counts them.
+            self._dirty = [each for each in self._dirty if not each.stale]
         if names:
             self._pool.released.release(self.path, names)
 

@@ -32,6 +32,7 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from curve_storage.aio.tasks import finish_despite_cancellation
 from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.block.chunkserver.copyset import checkpoint as copyset_meta
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
@@ -371,8 +372,17 @@ class Copyset(ReplicaFiles):
 
     async def _save(self, meta: CopysetMeta, changes: bytes, dirty: list[ChunkFile]) -> None:
         await self._sync_chunks(dirty)
-        encoded = copyset_meta.encode(meta)
-        await asyncio.get_running_loop().run_in_executor(self.context.io, _write_meta, self.path, changes, encoded)
+        # If the lock were released before the thread has ended, this `meta` could replace that of the next checkpoint.
+        await finish_despite_cancellation(self._save_meta(changes, copyset_meta.encode(meta)))
+
+    async def _save_meta(self, changes: bytes, meta: bytes) -> None:
+        try:
+            await asyncio.get_running_loop().run_in_executor(self.context.io, _write_meta, self.path, changes, meta)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                # The names of new chunk files may be lost, and a second sync of the directory would wrongly succeed.
+                self.chunks.sync_error = error
+            raise
 
     async def save_chunks(self) -> None:
         """Sync the changed chunk files without recording a new checkpoint. The caller must hold `checkpoint_lock`.
@@ -392,17 +402,21 @@ class Copyset(ReplicaFiles):
         """
         try:
             files = await self._flush_chunks(dirty)
-            try:
-                await sync_files(files, self.context.threads.syncs)
-            except OSError as error:
-                # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
-                self.chunks.sync_error = error
-        except (OSError, asyncio.CancelledError):
+            # The kernel reports an error only to the first sync, so the next checkpoint must not overtake this one.
+            await finish_despite_cancellation(self._sync_files(files))
+        except (Exception, asyncio.CancelledError):
             self.chunks.put_back_dirty(dirty)
             raise
         self.chunks.end_sync()
         if self.chunks.sync_error is not None:
             raise data_lost(self.chunks.sync_error, self.path) from self.chunks.sync_error
+
+    async def _sync_files(self, files: list[UnsyncedFile]) -> None:
+        try:
+            await sync_files(files, self.context.threads.syncs)
+        except OSError as error:
+            # Even ENOSPC is fatal here: the kernel has dropped the pages, and a second sync would wrongly succeed.
+            self.chunks.sync_error = error
 
     async def _flush_chunks(self, dirty: list[ChunkFile]) -> list[UnsyncedFile]:
         files: list[UnsyncedFile] = []
