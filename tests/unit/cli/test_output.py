@@ -48,9 +48,9 @@ def test_protobuf_messages_are_converted_to_json_compatible_data() -> None:
     attachment = volumehost_pb2.Attachment(health=volumehost_pb2.HEALTH_FENCED, backend=volumehost_pb2.BACKEND_NBD)
     assert message_to_dict(attachment)["health"] == "fenced" and message_to_dict(attachment)["backend"] == "nbd"
     copyset = mds_pb2.Copyset(members=[mds_pb2.CopysetMember(chunkserver_id=3)], learners=[4, 5])
-    assert message_to_dict(copyset)["members"] == [{"chunkserver_id": 3, "address": ""}] and message_to_dict(copyset)[
-        "learners"
-    ] == [4, 5]
+    member = {"chunkserver_id": 3, "address": "", "same_node": False, "same_zone": False}
+    assert message_to_dict(copyset)["members"] == [member]
+    assert message_to_dict(copyset)["learners"] == [4, 5]
     assert json.loads(json.dumps(data)) == data
     assert format_timestamp(0) is None
 
