@@ -16,15 +16,14 @@ import pytest
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.copyset import commands
-from curve_storage.block.chunkserver.copyset import state_machine as copyset_module
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
 from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import create_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
+from curve_storage.block.chunkserver.disk import writeback
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
-from curve_storage.block.chunkserver.disk.writeback import write_back
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
 from curve_storage.consensus.entry import HardState, LogEntry
@@ -55,8 +54,14 @@ def failing(tmp_path: Path, real: SimpleNamespace) -> Iterator[Disk]:
     assert problems == []
 
 
-async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the log would be truncated, losing this replica's only copy of acknowledged data."""
+@pytest.mark.parametrize(("step", "blocks"), [("_sync_together", 1), ("_write_back", 64)])
+async def test_checkpoint_fails_after_transient_write_error(
+    failing: Disk, monkeypatch: pytest.MonkeyPatch, step: str, blocks: int
+) -> None:
+    """Otherwise the log would be truncated, losing this replica's only copy of acknowledged data.
+
+    A file with many dirty blocks is written back before its sync, which then no longer reports the error.
+    """
     failures: list[CurveError] = []
     root = failing.data / "cs"
     pool = ChunkPool(root / "pool", ChunkFilesConfig(size=3 * 17 * MiB, first_batch=3, ready=1), failures.append)
@@ -77,18 +82,20 @@ async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monke
         create_directory(path, GROUP)
         copyset = Copyset(path, GROUP, around)
         copyset.allocations.add([(1, 5)])
-        meta = ChunkMeta(GROUP, 1, 5, 1, 1, 0, BLOCK_SIZE, 0, 1, 1)
-        copyset.apply(1, 1, commands.WRITE_PREFIX + meta.pack(), memoryview(b"a" * BLOCK_SIZE))
+        meta = ChunkMeta(GROUP, 1, 5, 1, 1, 0, blocks * BLOCK_SIZE, 0, 1, 1)
+        copyset.apply(1, 1, commands.WRITE_PREFIX + meta.pack(), memoryview(b"a" * blocks * BLOCK_SIZE))
         copyset.flush_applied()
 
-        def failing_for_a_moment(descriptor: int) -> None:
+        original = getattr(writeback, step)
+
+        def failing_for_a_moment(*arguments: Any) -> None:
             failing.send_command("eio 1.0 write")
             try:
-                write_back(descriptor)
+                original(*arguments)
             finally:
                 assert failing.send_command("ok")["write"]
 
-        monkeypatch.setattr(copyset_module, "write_back", failing_for_a_moment)
+        monkeypatch.setattr(writeback, step, failing_for_a_moment)
         with pytest.raises(DiskFailed):
             await copyset.checkpoint()
         assert copyset.durable_index() == 0
