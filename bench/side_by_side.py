@@ -109,7 +109,7 @@ def jobs_of(name: str, options: argparse.Namespace) -> list[str]:
     if name == "curve":
         runs = JOBS
     elif name == "baseline":
-        # Two systems cannot take turns at a sustained job.
+        # Two systems cannot alternate in a sustained job.
         runs = [job for job in JOBS if job not in volume_jobs.SUSTAINED_JOBS or "curve" not in options.systems]
     elif name == "curve-cleartext":
         # Only its file jobs have goals, and the volumes of a third cluster would need much more space.

@@ -87,7 +87,7 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
 
 
 def _with_vote(context: EtcdContext, member: Member, *, is_learner: bool) -> Member:
-    """Record whether a member votes. If it has just been promoted, its time as a voter and its downtime start anew."""
+    """Record whether a member votes. If it has just been promoted, its time as a voter and its downtime are reset."""
     if is_learner:
         return replace(member, votes=False)
     if member.votes:

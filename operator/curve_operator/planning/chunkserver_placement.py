@@ -1,6 +1,6 @@
 """Place a chunkserver on each disk that the spec asks for, and choose the nodes of the initial etcd members.
 
-This is the first step in computing a cluster's layout, which every reconcile does anew. It performs no I/O. A *slot* is
+This is the first step in computing a cluster's layout, which every reconcile repeats. It performs no I/O. A *slot* is
 one disk with the chunkserver that should run on it. There are three kinds of disks:
 
 - A device or directory of a storage node, in a replicated pool. `PoolZones` chooses its zone: the *real* zone of the

@@ -107,7 +107,7 @@ def plan_rollout(
         # While it is unknown whether one daemon runs, no healthy one is restarted either.
         gate = doubt or gate
         # Kubernetes can leave a pod unready after its node recovers, although its containers are ready. Such pods may
-        # be serving, so they take turns: of three etcd members in this state, the first is updated now and becomes
+        # be serving, so they alternate: of three etcd members in this state, the first is updated now and becomes
         # busy, which makes the other two count as running.
         may_be_serving = bool(busy) and any(map(containers_ready, pods(each.name)))
         if each.is_ready or doubt or each.name in serving or may_be_serving:

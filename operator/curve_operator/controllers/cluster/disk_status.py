@@ -39,7 +39,7 @@ def describe_metaservers(
 ) -> list[DiskStatus]:
     """Return `status.metaservers`. A new metaserver is listed only once it exists.
 
-    Unlike a chunkserver's disk, its place may be the operator's choice, which each reconcile makes anew until then.
+    Unlike a chunkserver's disk, its place may be the operator's choice, which each reconcile makes again until then.
     """
     slots = _keep_started(layout.metaservers, "metaserver", observed)
     return _describe_all(slots, layout.metaservers_removed, observed, plan, now)

@@ -127,7 +127,7 @@ def _is_rotation_paused(
 def _plan_restart_after_total_loss(
     settings: ClusterSettings, observed: ObservedCluster, authority: tls.Authority, plan: Plan
 ) -> None:
-    """Restart the members together if all of etcd's Secrets were deleted and have been created anew.
+    """Restart the members together if all of etcd's Secrets were deleted and have been recreated.
 
     The running members trust only the lost CA, so one that restarted alone would never become ready. The signs are that
     etcd does not answer, that the Secrets have only one CA, and that the members are older than the Secret of that CA.

@@ -34,7 +34,7 @@ def plan_servers(
 ) -> list[str]:
     """Plan the volume and the object servers of one store, and return why they are not ready.
 
-    `has_data` means that the store has been added to the file system, so a missing volume must not be created anew.
+    `has_data` means that the store has been added to the file system, so a missing volume must not be recreated.
     """
     assert observed.cluster is not None
     settings = desired.for_added_store(number)

@@ -1,6 +1,6 @@
 """Tell applications that writes which were already acknowledged have been dropped.
 
-That happens when their upload or commit fails for good, or when the metaserver rejects a *journal*, the log of changes
+That happens when their upload or commit fails permanently, or if the metaserver rejects a *journal*, the log of changes
 that this mount has made locally under a lease. The error, ENOSPC or EIO, is recorded in three places:
 
 1. For each *handle* (open file) that exists at that moment.

@@ -176,7 +176,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         A writes the file.                  live 10, total 10
         A gets a snapshot.                  live 10, shared 10, total 10
         B and C are cloned from that.       the same                        live 10, borrowed 10, total 0
-        A's file is removed for good.       held 10, total 10               the same
+        A's file is deleted permanently.    held 10, total 10               the same
         The snapshot is deleted.            lent 10, total 10               the same
         C is removed, which leaves only B.  total 0                         live 10, total 10
 

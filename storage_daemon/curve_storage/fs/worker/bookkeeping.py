@@ -1,4 +1,4 @@
-"""The worker's bookkeeping for one partition: quota totals, leftover referrals and the metrics of quota directories.
+"""Update a partition's quota totals and the metrics of its quota directories, and remove its leftover referrals.
 
 `maintainer` calls each of these periodically. They raise CurveError. A `partition_ino` is an inode number that serves
 only to address a partition: its high bits are the partition's number, and ROOT_INO stands for partition 0.

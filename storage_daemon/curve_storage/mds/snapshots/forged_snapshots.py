@@ -32,14 +32,14 @@ async def remove(context: MdsContext, volume: int, usage: VolumeUsage) -> None:
         if entry.pending_clone or context.tables.restore:
             return
         # After the cut, the writer can forge another snapshot. Withholding it bounds the space that this can take.
-        if usage.held > _most_genuine_snapshot_bytes(entry):
+        if usage.held > _max_allowed_snapshot_bytes(entry):
             return
         version = context.next_version(entry.cut_version)
         await context.state.commit(replace(entry, sn=usage.unannounced_sn, cut_version=version))
     context.on_event("snapshot_number_forged", {"volume": volume, "sn": usage.unannounced_sn})
 
 
-def _most_genuine_snapshot_bytes(entry: EntryRecord) -> int:
+def _max_allowed_snapshot_bytes(entry: EntryRecord) -> int:
     """Return the most that a volume can store for snapshots that the MDS has allowed.
 
     For a volume of 10 GiB whose snapshots are limited to 5 GiB, that is 25 GiB. A backup may exceed the limit by the

@@ -118,7 +118,7 @@ class PoolGrowth:
         # disappears when the real disk is mounted again, so growth waits until that is ruled out.
         if any(may_be_mount_point(context.tables, context.monitor, disk.id, now) for disk in serving):
             return 0
-        allowed = _most_copysets(pool, serving, max_load) - pool.copysets
+        allowed = _max_copysets(pool, serving, max_load) - pool.copysets
         count = min(self._count_missing(pool, len(serving)), allowed, _MAX_ADDED)
         if count <= 0:
             return 0
@@ -176,7 +176,7 @@ def _can_spread_replicas(pool: PoolRecord, usable: list[ChunkServerView], active
     return len(usable_machines) >= min(pool.replicas, len(all_machines))
 
 
-def _most_copysets(pool: PoolRecord, disks: list[ChunkServerView], max_load: int) -> int:
+def _max_copysets(pool: PoolRecord, disks: list[ChunkServerView], max_load: int) -> int:
     """Return the number of copysets in the pool at which the disk with the largest share has `max_load` of them.
 
     For example, with three replicas, a disk that is alone in one of three zones has a third of all replicas. It is in

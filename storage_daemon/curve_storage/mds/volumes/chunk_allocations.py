@@ -57,7 +57,7 @@ class ChunkAllocations:
         self, key: CopysetKey, volume: int, chunks: array[int], timeout: float, options: Mapping[str, int]
     ) -> None:
         for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
-            # The concurrent calls take turns here, so that encoding all their requests does not stall the event loop.
+            # The concurrent calls are serialized, so that encoding all their requests does not stall the event loop.
             await self._turnstile.wait()
             pairs = [(chunk, volume) for chunk in chunks[start : start + _MAX_CHUNKS_PER_REQUEST]]
             meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs, **options})

@@ -131,8 +131,8 @@ def pass_leadership_on(host: ConsensusHost, group: int, attempt: int) -> None:
         others = [voter for voter in status.membership.voters if voter != host.member_id]
         if status.leader != host.member_id or not others:
             return
-        most_current_first = sorted([(-status.match.get(voter, 0), voter) for voter in others])
-        _, successor = most_current_first[attempt % len(others)]
+        voters_by_lag = sorted([(-status.match.get(voter, 0), voter) for voter in others])
+        _, successor = voters_by_lag[attempt % len(others)]
         host.transfer_leader(group, successor)
         log.warning(
             "the disk is taking too long to open a chunk file; transferring the copyset's leadership",

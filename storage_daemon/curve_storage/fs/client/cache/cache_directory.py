@@ -75,7 +75,7 @@ class CacheDirectory:
         self._open: WeakValueDictionary[int, CachedFile] = WeakValueDictionary()
         """The files that are open. An entry disappears, and its file is closed, when nothing else refers to it."""
         self._recent: deque[CachedFile] = deque(maxlen=_MAX_RECENT_FILES)
-        """Keeps the most recently opened files in `_open`."""
+        """References to the most recently opened files, which keep them from being dropped from `_open`."""
         self._lock = threading.RLock()
         """Protects `used`, `_sizes`, `_open` and `_recent`, which the event loop shares with the cache's thread."""
 

@@ -77,7 +77,7 @@ class _Missing:
 
 
 class _RetryLimits:
-    """How much more may be done to run one command locally, before it is left to the metaserver."""
+    """The remaining retries for running one command locally. Without any, the metaserver runs the command."""
 
     def __init__(self, acquisitions: int) -> None:
         self.acquisitions = acquisitions

@@ -96,7 +96,7 @@ class ExtentIO:
             await self._overwrite(extents, [self._device.discard(start, count) for start, count in extents])
 
     async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
-        """Run writes or discards of these extents. If one fails, the extents stay reserved for good."""
+        """Run writes or discards of these extents. If one fails, the extents stay reserved permanently."""
         try:
             await gather_all(operations)
         except BaseException:
