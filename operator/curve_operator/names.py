@@ -232,3 +232,8 @@ def store_labels(cluster: str, filesystem: str) -> dict[str, str]:
 
 def selector(cluster: str) -> Selector:
     return selectors.match_labels(labels(cluster))
+
+
+def socket_directory(namespace: str, cluster: str) -> str:
+    """Return the directory on each node with the Unix sockets of a cluster's servers. The chart mounts the same one."""
+    return f"/run/curve/{namespace}/{cluster}"

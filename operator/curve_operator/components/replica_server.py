@@ -35,6 +35,7 @@ from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptio
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import has_same_template, plan_objects, plan_rollout
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
+from curve_storage.startup.config import SOCKET_DIRECTORY
 
 CATCH_UP_DELAY = timedelta(seconds=15)
 """How long a rolling restart waits after a daemon has become ready before it restarts the next one.
@@ -128,6 +129,9 @@ class ReplicaServers:
             prepare += ["--device", slot.disk.path, *(["--wipe"] if self.wipe_devices else [])]
             serve = ["curve-operator", "disk", "serve", "--device", slot.disk.path, "--mount", DATA_PATH, "--", *serve]
             mounts.append({"name": "dev", "mountPath": "/dev"})
+        # A daemon on a PVC must be able to run where host directories are forbidden. Its clients use TCP.
+        if not slot.disk.claim:
+            mounts.append({"name": "sockets", "mountPath": str(SOCKET_DIRECTORY)})
         # Mounting a device requires a privileged container. A directory requires only root's file access.
         security = manifests.DATA_SECURITY_CONTEXT if slot.disk.claim else manifests.HOST_PATH_SECURITY_CONTEXT
         owner = {"name": slot.name, "items": [{"key": manifests.OWNER_FILE, "path": manifests.OWNER_FILE}]}
@@ -162,6 +166,7 @@ class ReplicaServers:
             device=device,
             path=slot.disk.path,
             claim=slot.disk.claim,
+            sockets=names.socket_directory(settings.namespace, settings.name),
             keep=names.ARGOCD_ANNOTATIONS,
             sources=[*manifests.projected_sources(settings, slot.name, f"{role}.yaml", role), {"configMap": owner}],
         )

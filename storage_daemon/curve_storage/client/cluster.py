@@ -53,7 +53,9 @@ class Cluster:
 
     def channels(self, token: Callable[[], bytes]) -> ChannelPool:
         """Create a pool of data-plane connections. `token` is called to get the current capability token."""
-        return ChannelPool(token=token, client=client_name(), tls=self.config.tls)
+        return ChannelPool(
+            token=token, client=client_name(), tls=self.config.tls, socket_directory=self.config.socket_directory
+        )
 
     def read_bytes_by_distance(self) -> dict[str, int]:
         return dict(zip(DISTANCES, self.read_bytes, strict=True))

@@ -14,7 +14,7 @@ from pydantic import Field
 
 from curve_storage.client import node_certificate
 from curve_storage.errors import ConfigError
-from curve_storage.startup.config import ConfigModel, TlsFiles, load
+from curve_storage.startup.config import SOCKET_DIRECTORY, ConfigModel, TlsFiles, load
 
 SYSTEM_CONFIG = Path("/etc/curve/client.yaml")
 CONFIG_VARIABLE = "CURVE_CLIENT_CONFIG"
@@ -26,6 +26,9 @@ class ClientConfig(ConfigModel):
 
     mds: list[str] = Field(min_length=1, description="Addresses of the MDS members as host:port, in any order")
     tls: TlsFiles | None = None
+    socket_directory: Path = Field(
+        default=SOCKET_DIRECTORY, description="Where to look for the Unix sockets of servers on this node"
+    )
 
 
 def playground_directory(environ: Mapping[str, str] = os.environ) -> Path:

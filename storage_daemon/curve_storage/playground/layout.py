@@ -159,6 +159,7 @@ class PlaygroundLayout:
         self.client_file = directory / "client.yaml"
         self.host_root = directory / "volumehost"
         self.host_socket = self.host_root / "host.sock"
+        self.sockets = directory / "sockets"
         self.objects = directory / "objects"
         self.rest_users = directory / "config" / "rest-users"
         # The keys that sign tokens. Those that encrypt data are in `state.encryption_keys`.
@@ -206,6 +207,8 @@ class PlaygroundLayout:
         for part in ("logs", "config", "etcd"):
             (self.directory / part).mkdir(parents=True, exist_ok=True)
         (self.directory / "etcd").chmod(0o700)
+        if self.state.tls:
+            self.sockets.mkdir(mode=0o700, exist_ok=True)
         if not self.keyring.exists():
             Keyring.generate().save(self.keyring)
         for n in range(1, MDS_COUNT + 1):
@@ -222,7 +225,7 @@ class PlaygroundLayout:
         if self.state.snapshotclone:
             self.rest_users.mkdir(mode=0o700, exist_ok=True)
             self._yaml("config/snapshotclone.yaml", self._snapshotclone())
-        self._yaml("config/client.yaml", {"mds": self.mds_addresses, **self.tls_section})
+        self._yaml("config/client.yaml", {"mds": self.mds_addresses, **self.tls_section, **self._sockets("volumehost")})
         if self.state.volumehost:
             self.host_root.mkdir(exist_ok=True)
             self._yaml("config/volumehost.yaml", self._volumehost())
@@ -285,6 +288,13 @@ class PlaygroundLayout:
             return split_pool_name(self.state.local_pools[n - self.state.chunkservers - 1])[1]
         return NODE if n == SERVER_ON_NODE else f"server{n}"
 
+    def _sockets(self, name: str) -> dict[str, Any]:
+        """Return the part of a process's configuration that gives it the node sockets, if it is on NODE."""
+        # A socket would bypass the network between two namespaces.
+        shares_network = self.state.place(name).namespace == self.state.place("volumehost").namespace
+        has_sockets = self.state.tls and self.node_of(name) == NODE and shares_network
+        return {"socket_directory": str(self.sockets)} if has_sockets else {}
+
     def _chunkserver(self, n: int) -> dict[str, Any]:
         files = {"size": self.state.disk_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
         if self.state.sparse:
@@ -317,6 +327,7 @@ class PlaygroundLayout:
             "log": {"segment_size": LOG_SEGMENT, "max_size": self.state.log_size},
             "keyring": str(self.keyring),
             **self.tls_section,
+            **self._sockets(name),
         }
 
     def _snapshotclone(self) -> dict[str, Any]:

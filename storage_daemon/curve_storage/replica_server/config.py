@@ -9,7 +9,7 @@ from pydantic import Field, field_validator
 
 from curve_storage.consensus.config import MAX_SEGMENT_SIZE
 from curve_storage.model.pool_names import DEFAULT_POOL, POOL_NAME_PATTERN
-from curve_storage.startup.config import Address, ConfigModel, Size, TlsFiles
+from curve_storage.startup.config import SOCKET_DIRECTORY, Address, ConfigModel, Size, TlsFiles
 from curve_storage.units import GiB, KiB, MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
 
@@ -54,6 +54,11 @@ class DaemonConfig(ConfigModel):
     disk_type: str = "ssd"
     log: LogConfig = LogConfig()
     tls: TlsFiles | None = None
+    socket_directory: Path = Field(
+        default=SOCKET_DIRECTORY,
+        description="if this directory exists and `tls` is set, clients on this node connect through a Unix socket in "
+        "it, which needs no encryption. Only its owner may have write permission",
+    )
     # The file with the keys that sign access tokens. It is not the keyring that encrypts data.
     keyring: Path | None = None
     heartbeat_interval: float = Field(default=1.0, gt=0)

@@ -157,6 +157,7 @@ class ReplicaDaemon:
         bound = await self.server.start(host, port)
         self.closing.push_async_callback(self.server.stop)
         self.address = config.advertise or join_address(_advertised_host(host), bound)
+        self.server.listen_within_node(config.socket_directory, self.address)
         self.channels = ChannelPool(
             token=ClusterToken(keyring, self.cluster_clock) if keyring is not None else None,
             client=f"{self.title} {self.address}",

@@ -44,6 +44,10 @@ class ConfigModel(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
+SOCKET_DIRECTORY = Path("/run/curve/sockets")
+"""The default directory of `wire.node_sockets`. On Kubernetes, pods mount a directory of their node there."""
+
+
 class TlsFiles(ConfigModel):
     """The PEM files of a mutual TLS identity. They are reloaded when they change, so rotation needs no restart."""
 

@@ -62,11 +62,18 @@ class Listener:
 
         `receive_bytes` sets the size of each connection's receive buffer, which limits the work that one read causes.
         """
-        self._socket = _bind(host, port)
+        listening = _bind(host, port)
         if receive_bytes:
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
+        self.start_on(listening)
+        return int(listening.getsockname()[1])
+
+    def start_on(self, listening: socket.socket) -> None:
+        """Take over a bound socket and listen on it. All peers of a Unix socket count as one client."""
+        listening.listen(_BACKLOG)
+        listening.setblocking(False)
+        self._socket = listening
         self._resume()
-        return int(self._socket.getsockname()[1])
 
     async def stop(self) -> None:
         """Stop listening, and close the connections that `serve` still handles."""
@@ -106,6 +113,8 @@ class Listener:
                 return
             if self._count >= self._limit:
                 self._evict()
+            if listening.family == socket.AF_UNIX:
+                peer = ("", accepted.fileno())
             connection = _Connection(peer[:2], peer[0])
             connection.task = loop.create_task(self._run(connection, accepted))
             connection.task.add_done_callback(partial(self._on_done, connection, accepted))
@@ -116,7 +125,8 @@ class Listener:
         # Anyone can disconnect, be too slow or fail the handshake, so none of that is logged.
         with suppress(OSError, asyncio.IncompleteReadError):
             accepted.setblocking(False)
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if accepted.family != socket.AF_UNIX:
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.started = True
             await self._serve(accepted, connection.peer[0])
 
@@ -161,8 +171,6 @@ def _bind(host: str, port: int) -> socket.socket:
         found = socket.getaddrinfo(arguments["host"], port, type=socket.SOCK_STREAM)
         family, _, _, _, address = min(found, key=lambda each: each[0])
         listening = socket.create_server(address, family=family)
-    listening.listen(_BACKLOG)
-    listening.setblocking(False)
     return listening
 
 

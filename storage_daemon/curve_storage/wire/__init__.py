@@ -12,6 +12,7 @@ parameters, and a payload.
 - `token`, `tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
 - `tls_transport`: TLS connections.
 - `cleartext`: connections that continue unencrypted after their TLS handshake.
+- `node_sockets`: Unix sockets for such connections within a node.
 
 Message type numbers, status numbers and field layouts are part of the protocol between versions and must not change.
 """

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -29,6 +30,7 @@ from curve_storage.wire.cleartext import encrypt_hello
 from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.frame import ONEWAY, Buffer
 from curve_storage.wire.messages import MessageType
+from curve_storage.wire.node_sockets import NodeSocketConnector
 from curve_storage.wire.status import decode_error
 from curve_storage.wire.tls import TlsContexts
 
@@ -148,12 +150,14 @@ class Channel:
         client: str,
         tls: TlsContexts | None,
         loop: asyncio.AbstractEventLoop,
+        node_sockets: NodeSocketConnector | None = None,
     ) -> None:
         self.address = address
         self.pending: dict[int, _Pending] = {}
         self._token = token
         self._client = client
         self._tls = tls
+        self._node_sockets = node_sockets
         self._loop = loop
         self._link: _Link | None = None
         self._last_request_id = 0
@@ -301,12 +305,9 @@ class Channel:
     async def _connect(self) -> None:
         link = _Link(self, self._loop)
         try:
-            host, port = split_address(self.address)
-            async with asyncio.timeout(_CONNECT_TIMEOUT):
-                if self._tls is None:
-                    await self._loop.create_connection(lambda: link, host, port)
-                else:
-                    await tls_transport.connect(link, host, port, self._tls)
+            if self._node_sockets is None or not await self._node_sockets.try_connect(link, self.address):
+                link = _Link(self, self._loop)
+                await self._connect_tcp(link)
             token = self._token() if self._token is not None else b""
         except asyncio.CancelledError:
             self._connecting = None
@@ -327,6 +328,14 @@ class Channel:
         else:
             self._connecting = None
             self._established(link, token)
+
+    async def _connect_tcp(self, link: _Link) -> None:
+        host, port = split_address(self.address)
+        async with asyncio.timeout(_CONNECT_TIMEOUT):
+            if self._tls is None:
+                await self._loop.create_connection(lambda: link, host, port)
+            else:
+                await tls_transport.connect(link, host, port, self._tls)
 
     def _established(self, link: _Link, token: bytes) -> None:
         """Authenticate on a new connection, and send the requests that were queued for it."""
@@ -458,9 +467,18 @@ class ChannelPool:
         token: Returns the capability token. It is called before every request, so it must be cheap and should return
             the same object until the token changes.
         client: The name of this client in the server's log.
+        socket_directory: Where to look for the `node_sockets` of the servers. They are used only with `tls`.
     """
 
-    def __init__(self, *, token: Callable[[], bytes] | None, client: str, tls: TlsFiles | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        token: Callable[[], bytes] | None,
+        client: str,
+        tls: TlsFiles | None = None,
+        socket_directory: Path | None = None,
+    ) -> None:
+        self._node_sockets = NodeSocketConnector(socket_directory, tls) if socket_directory and tls else None
         self._token = token
         self._client = client
         self._tls = TlsContexts(tls, "client") if tls is not None else None
@@ -471,7 +489,7 @@ class ChannelPool:
         existing = self._channels.get(address)
         if existing is None:
             loop = asyncio.get_running_loop()
-            existing = Channel(address, self._token, self._client, self._tls, loop)
+            existing = Channel(address, self._token, self._client, self._tls, loop, self._node_sockets)
             self._channels[address] = existing
         return existing
 

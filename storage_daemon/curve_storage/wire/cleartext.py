@@ -10,6 +10,9 @@ Each end thus leaves TLS while the other is silent, so no TLS layer can have rea
 
 The key encrypts each HELLO, which is the only message that carries a token. An eavesdropper therefore sees the data,
 but no credential. Nothing protects the other frames from someone who can alter packets.
+
+Connections over `node_sockets` take the same steps in every TLS mode. Nobody can eavesdrop on them, so their HELLOs are
+not encrypted, and the confirmation is simply the start of the key. That spares data processes a slow import.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ _accepted: set[CleartextTransport] = set()
 
 
 def count_accepted() -> int:
-    """Return the number of unencrypted connections that the servers of this process have open."""
+    """Return the number of unencrypted TCP connections that the servers of this process have open."""
     return len(_accepted)
 
 
@@ -86,7 +89,11 @@ class CleartextTransport(asyncio.BufferedProtocol):
     """
 
     def __init__(
-        self, protocol: asyncio.BufferedProtocol, plain: asyncio.Transport, contexts: TlsContexts, cipher: HelloCipher
+        self,
+        protocol: asyncio.BufferedProtocol,
+        plain: asyncio.Transport,
+        contexts: TlsContexts,
+        cipher: HelloCipher | None,
     ) -> None:
         self._protocol = protocol
         self._plain = plain
@@ -172,30 +179,33 @@ class Switch:
 
     async def run_as_client(self, plain: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
         """Hand the socket's transport `plain` over to `protocol`. Raises OSError."""
-        cipher = HelloCipher(await self._key.wait())
+        key = await self._key.wait()
+        cipher = self._cipher_for(key)
         self._check_usable(plain)
         _discard_tls_layer(plain)
         CleartextTransport(protocol, plain, self._contexts, cipher).start(self._handshake)
         # The caller sends no frame before this method has returned.
-        plain.write(cipher.encrypt(b""))
+        plain.write(key[:CONFIRMATION_SIZE] if cipher is None else cipher.encrypt(b""))
 
     async def run_as_server(self, plain: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
         """Hand the socket's transport `plain` over to `protocol`. Raises OSError."""
         key = secrets.token_bytes(KEY_SIZE)
-        cipher = HelloCipher(key)
+        cipher = self._cipher_for(key)
         self._secure.write(key)
         self._check_usable(plain)
         _discard_tls_layer(plain)
         confirmation = _Receiver(CONFIRMATION_SIZE, plain)
         _replace_protocol(plain, confirmation)
-        try:
-            cipher.decrypt(await confirmation.wait())
-        except ValueError as error:
-            raise ConnectionAbortedError("the client did not confirm the key of the connection") from error
+        if not _confirms_key(await confirmation.wait(), key, cipher):
+            raise ConnectionAbortedError("the client did not confirm the key of the connection")
         self._check_usable(plain)
         transport = CleartextTransport(protocol, plain, self._contexts, cipher)
-        _accepted.add(transport)
+        if not self._contexts.is_within_node:
+            _accepted.add(transport)
         transport.start(self._handshake)
+
+    def _cipher_for(self, key: bytes) -> HelloCipher | None:
+        return None if self._contexts.is_within_node else HelloCipher(key)
 
     def _check_usable(self, plain: asyncio.Transport) -> None:
         if plain.is_closing():
@@ -203,6 +213,16 @@ class Switch:
         # A peer can delay the switch. It must not complete after this process has reported that it encrypts everything.
         if not self._contexts.permits_cleartext():
             raise ConnectionAbortedError("the TLS mode changed during the handshake")
+
+
+def _confirms_key(confirmation: bytes, key: bytes, cipher: HelloCipher | None) -> bool:
+    if cipher is None:
+        return secrets.compare_digest(confirmation, key[:CONFIRMATION_SIZE])
+    try:
+        cipher.decrypt(confirmation)
+    except ValueError:
+        return False
+    return True
 
 
 def _discard_tls_layer(plain: asyncio.Transport) -> None:

@@ -15,7 +15,7 @@ from curve_storage.wire.messages import MessageType
 
 _CONNECTIONS = scraped.gauge("curve_wire_server_connections", "Open data connections")
 _CLEARTEXT = scraped.gauge(
-    "curve_wire_server_cleartext_connections", "Open data connections that are authenticated, but not encrypted"
+    "curve_wire_server_cleartext_connections", "Open TCP data connections that are authenticated, but not encrypted"
 )
 _INFLIGHT = scraped.gauge("curve_wire_server_inflight", "Data-plane requests in progress")
 _INFLIGHT_BYTES = scraped.gauge("curve_wire_server_inflight_bytes", "Payload of the data-plane requests in progress")

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -50,6 +51,7 @@ from curve_storage.wire.connection import _printable
 from curve_storage.wire.frame import KNOWN_LIMITS, ONEWAY, REPLY, Buffer, limits
 from curve_storage.wire.handshake import Hello
 from curve_storage.wire.messages import ONE_WAY, MessageType
+from curve_storage.wire.node_sockets import NodeSocketListener
 from curve_storage.wire.reply_limits import ReplyingConnection, ReplyLimits
 from curve_storage.wire.status import encode_error, status_of
 from curve_storage.wire.tls import TlsContexts
@@ -212,7 +214,7 @@ class ServerConnection(ReplyingConnection):
         self.peer = _printable(transport.get_extra_info("peername"))
         self.opened = self.server.clock.monotonic()
         if (sock := transport.get_extra_info("socket")) is not None:
-            # The connection may already be closed.
+            # The connection may already be closed, or be on a node socket.
             with suppress(OSError):
                 # Let the kernel drop a peer that stops reading replies.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self.server.stall_timeout * 1000))
@@ -457,6 +459,7 @@ class Server:
         self.replies = ReplyLimits(self._connections)
         self._server: asyncio.AbstractServer | None = None
         self._handshakes: Listener | None = None
+        self._node_socket: NodeSocketListener | None = None
         self._sweeper: asyncio.TimerHandle | None = None
 
     def requests(self) -> dict[int, int]:
@@ -506,12 +509,21 @@ class Server:
         metrics.collector.add(self)
         return bound
 
+    def listen_within_node(self, directory: Path, address: str) -> None:
+        """Also listen on the node socket for the advertised `address`, if that is possible. See `node_sockets`."""
+        if self._tls is not None:
+            factory = partial(ServerConnection, self, asyncio.get_running_loop())
+            self._node_socket = NodeSocketListener(factory, self._tls)
+            self._node_socket.start(directory, address)
+
     async def stop(self) -> None:
         """Stop listening and close all connections. Requests that have no reply yet are dropped."""
         metrics.collector.remove(self)
         if self._sweeper is not None:
             self._sweeper.cancel()
             self._sweeper = None
+        if self._node_socket is not None:
+            await self._node_socket.stop()
         if self._handshakes is not None:
             await self._handshakes.stop()
             self._handshakes = None

@@ -94,9 +94,13 @@ class TlsContexts:
     """Provides SSL contexts that are reloaded when the files change, so each handshake uses the current ones.
 
     Each context has its own keys for session tickets, so no session can be resumed after the files have changed.
+
+    Attributes:
+        is_within_node: Whether the contexts are only for `node_sockets`, which need no encryption in any TLS mode.
     """
 
-    def __init__(self, files: TlsFiles, side: Side) -> None:
+    def __init__(self, files: TlsFiles, side: Side, *, is_within_node: bool = False) -> None:
+        self.is_within_node = is_within_node
         self._files = files
         self._side: Side = side
         self._stamps = tls_stamp(files)
@@ -118,8 +122,8 @@ class TlsContexts:
         return self.loaded().context
 
     def permits_cleartext(self) -> bool:
-        """Return whether the current TLS mode lets data connections continue without encryption."""
-        return read_mode(self._files) is TlsMode.AUTHENTICATE_ONLY
+        """Return whether new data connections may continue without encryption."""
+        return self.is_within_node or read_mode(self._files) is TlsMode.AUTHENTICATE_ONLY
 
     def watch(self, connection: Connection, handshake: Handshake) -> None:
         """Abort a connection when its handshake becomes outdated, unless `forget` is called first."""

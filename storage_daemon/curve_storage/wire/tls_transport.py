@@ -6,8 +6,9 @@ its public interface. The public functions cannot be used, because they poll the
 miss a reset that arrives together with data, so the connection would stay open forever.
 
 The layers of a connection are, from top to bottom: the data-plane protocol, `_TlsTransport`, aiofastnet's transport
-(`_inner`), and the event loop's transport for the socket. In the TLS mode AuthenticateOnly, both ends may choose to
-continue unencrypted after the handshake. The module `cleartext` then replaces the two layers in the middle.
+(`_inner`), and the event loop's transport for the socket. In the TLS mode AuthenticateOnly and on
+`node_sockets`, both ends may choose to continue unencrypted after the handshake. The module `cleartext` then replaces
+the two layers in the middle.
 """
 
 from __future__ import annotations
@@ -184,6 +185,12 @@ class _Negotiation(asyncio.BufferedProtocol):
 async def connect(protocol: asyncio.BufferedProtocol, host: str, port: int, contexts: TlsContexts) -> None:
     """Connect a protocol to a server and verify the server's certificate. Raises OSError, which includes SSLError."""
     connect_socket = partial(asyncio.get_running_loop().create_connection, host=host, port=port)
+    await _handshake(connect_socket, protocol, contexts, SERVER_NAME)
+
+
+async def connect_unix(protocol: asyncio.BufferedProtocol, connected: socket.socket, contexts: TlsContexts) -> None:
+    """Do the same as `connect` on a Unix socket that is already connected. The socket is closed on failure."""
+    connect_socket = partial(asyncio.get_running_loop().create_unix_connection, sock=connected)
     await _handshake(connect_socket, protocol, contexts, SERVER_NAME)
 
 

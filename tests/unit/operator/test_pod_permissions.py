@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from curve_storage.startup.config import SOCKET_DIRECTORY
 from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
@@ -50,7 +51,8 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
 def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     spec = {"storage": {"nodeSelector": {}, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve", "storage", None, only("csi"))]) == {
-        **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
+        "chunkserver": {"privileged", "/dev", "folder"},
+        "wipe": {"privileged", "/dev"},
         **{role: set() for role in ("etcd", "mds", "objectserver", "snapshotclone")},
         "controller": {"token"},
         "snapshot-controller": {"token"},
@@ -58,3 +60,17 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
         "volumehost": {"privileged", "/dev", "folder", "hostPID"},
         "keeper": {"root", "folder"},
     }
+
+
+@pytest.mark.medium
+def test_servers_and_the_volume_host_share_the_directory_of_node_sockets() -> None:
+    items = workloads(DIRECTORY, "storage")
+    cluster = items[0]["metadata"]["labels"]["app.kubernetes.io/instance"]
+    items += rendered("curve", "storage", {"cluster": {"name": cluster}}, only("csi"))
+    found = {}
+    for pod in (pod_of(item) for item in items if "template" in item.get("spec", {})):
+        volumes = {each["name"]: each for each in pod["spec"]["volumes"]}
+        for mount in pod["spec"]["containers"][0].get("volumeMounts", ()):
+            if mount["mountPath"] == str(SOCKET_DIRECTORY):
+                found[role_of(pod)] = volumes[mount["name"]]["hostPath"]["path"]
+    assert found == dict.fromkeys(("chunkserver", "metaserver", "volumehost"), f"/run/curve/storage/{cluster}")

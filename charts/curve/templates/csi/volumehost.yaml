@@ -81,6 +81,7 @@ spec:
         - {name: data, mountPath: {{ include "curve.csi.dataDir" $ }}, mountPropagation: Bidirectional}
         {{- include "curve.csi.kubeletMounts" . | nindent 8 }}
         - {name: dev, mountPath: /dev}
+        - {name: sockets, mountPath: /run/curve/sockets, readOnly: true}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
         {{- with .Values.csi.volumehost.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
@@ -90,6 +91,9 @@ spec:
       {{- include "curve.csi.kubeletVolumes" . | nindent 6 }}
       - name: dev
         hostPath: {path: /dev, type: Directory}
+      # The chunkservers and metaservers on this node put their Unix sockets here.
+      - name: sockets
+        hostPath: {path: /run/curve/{{ .Release.Namespace }}/{{ .Values.cluster.name }}, type: DirectoryOrCreate}
       - {name: tmp, emptyDir: {}}
       {{- with .Values.csi.volumehost.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
       - name: config
