@@ -180,26 +180,30 @@ def _plan_member_list(context: PlanContext, plan: Plan) -> ChangeEtcd | None:
 
 def _plan_members(context: PlanContext, plan: Plan, *, is_membership_changing: bool) -> bool:
     """Plan the members' StatefulSets, and return whether all members run with the desired configuration."""
-    settings = context.settings
     observed = context.observed
-    members = context.membership.members
-    # Keep the token of the existing members. The default contains the resource's UID, which changes if the resource is
-    # restored from a backup.
-    token = observed.etcd_token()
-    trust = _trust(context)
-    # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
-    placed = [each for each in members if each.node or not context.etcd.uses_host_paths]
+    desired = member_workloads(context)
     done = plan_rollout(
         plan,
         "etcd member(s)",
-        [workload(settings, each.name, each.node, token, trust) for each in placed],
+        desired,
         observed.objects,
         gate=_find_restart_blocker(context, is_membership_changing=is_membership_changing),
         pods=observed.pods_of,
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,
     )
-    return done and _has_certificates(context) and len(placed) == len(members)
+    return done and _has_certificates(context) and len(desired) == len(context.membership.members)
+
+
+def member_workloads(context: PlanContext) -> list[Manifest]:
+    """Return the desired StatefulSets of the members."""
+    # Keep the token of the existing members. The default contains the resource's UID, which changes if the resource is
+    # restored from a backup.
+    token = context.observed.etcd_token()
+    trust = desired_trust(context)
+    # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
+    placed = [each for each in context.membership.members if each.node or not context.etcd.uses_host_paths]
+    return [workload(context.settings, each.name, each.node, token, trust) for each in placed]
 
 
 def _has_certificates(context: PlanContext) -> bool:
@@ -304,7 +308,8 @@ def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
     return manifests.config_map(settings, settings.etcd_service, NAME, files)
 
 
-def _trust(context: PlanContext) -> str:
+def desired_trust(context: PlanContext) -> str:
+    """Return the `trust_hash` of the CAs that a member loads if it starts now."""
     secret = context.observed.get(Secret, context.settings.tls_secret(NAME))
     return trust_hash(data(secret, "ca.crt"))
 

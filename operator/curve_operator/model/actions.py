@@ -62,6 +62,16 @@ class Scale:
 
 
 @dataclass(frozen=True)
+class SetVolumes:
+    """Replace the volumes in the pod template of a StatefulSet or Deployment, and change nothing else."""
+
+    object_type: type[KubeObject]
+    name: str
+    volumes: list[Manifest]
+    reason: str
+
+
+@dataclass(frozen=True)
 class StoreAuthority:
     """Write a certificate authority (CA) to its Secret.
 
@@ -217,6 +227,7 @@ Action = (
     Apply
     | Delete
     | Scale
+    | SetVolumes
     | SecretAction
     | CreatePool
     | DeletePool

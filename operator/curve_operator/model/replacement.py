@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from enum import Enum
 
 from curve_kube.objects.core import Secret, Taint
 from curve_kube.objects.pods import Pod
 from curve_operator import names
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_storage.telemetry.credentials import CredentialReport
 
 
@@ -44,16 +46,18 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class Replacement:
-    """How far one Secret has come with a request. See `CredentialSettings.request`."""
+    """How far one Secret has come with a request, and when that phase began. See `CredentialSettings.request`."""
 
     request: str
     phase: Phase
+    started: datetime
 
     def to_annotation(self) -> str:
-        return f"{self.phase.value}/{self.request}"
+        return f"{self.phase.value}/{self.request}/{self.started.timestamp():.0f}"
 
 
-NEVER_REQUESTED = Replacement("", Phase.REPLACED)
+_EPOCH = datetime.fromtimestamp(0, UTC)
+NEVER_REQUESTED = Replacement("", Phase.REPLACED, _EPOCH)
 
 
 def stored_replacement(secret: Secret | None) -> Replacement:
@@ -61,11 +65,11 @@ def stored_replacement(secret: Secret | None) -> Replacement:
     text = secret.metadata.annotations.get(names.ANNOTATION_REPLACEMENT, "") if secret else ""
     if not text:
         return NEVER_REQUESTED
-    phase, _, request = text.partition("/")
     try:
-        return Replacement(request, Phase(phase))
-    except ValueError:
-        return Replacement(request, Phase.ISOLATING)
+        phase, request, started = text.split("/")
+        return Replacement(request, Phase(phase), datetime.fromtimestamp(int(started), UTC))
+    except (ValueError, OverflowError, OSError):
+        return Replacement("", Phase.ISOLATING, _EPOCH)
 
 
 def has_compromised_taint(taints: Sequence[Taint]) -> bool:
@@ -92,7 +96,8 @@ class CredentialSettings:
 
     def is_pending_for(self, secret: Secret | None) -> bool:
         """Return whether the replacement of a Secret's keys has yet to begin or to end."""
-        return stored_replacement(secret) != Replacement(self.request, Phase.REPLACED)
+        stored = stored_replacement(secret)
+        return stored.request != self.request or stored.phase is not Phase.REPLACED
 
 
 DEFAULT_CREDENTIALS = CredentialSettings()
@@ -106,10 +111,12 @@ class CredentialsView:
         pods: All pods of the namespace during a replacement or a change of the TLS mode. Otherwise only those on
             compromised nodes.
         reports: What each pod that has answered uses, by pod name.
+        object_servers: The Deployments of the cluster's CurveFilesystems. They are read only during a replacement.
     """
 
     pods: Sequence[Pod] = ()
     reports: Mapping[str, CredentialReport] = field(default_factory=dict)
+    object_servers: OwnedObjects = field(default_factory=OwnedObjects)
 
 
 NO_CREDENTIALS_VIEW = CredentialsView()

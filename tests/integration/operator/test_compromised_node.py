@@ -244,7 +244,7 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
     # A pod whose files are not updated holds up the switch to the new keys. The compromised node does not.
     site.pods.stale.add(slow_pod)
     await site.remove_pods(BAD_NODE)
-    await site.until(lambda: site.condition["message"] == f"waiting for the pods {slow_pod} to trust the new keys")
+    await site.until(lambda: f"waiting for the pods {slow_pod} to trust the new keys;" in site.condition["message"])
     assert (await site.secret("ca"))["tls.crt"] == leaked["ca"]["tls.crt"]
     site.pods.stale.clear()
 

@@ -193,3 +193,10 @@ def test_explanation_shows_the_space_of_a_block_claim() -> None:
 def test_link_of_a_claim_that_lacks_a_replica_is_not_ok() -> None:
     state = cluster(replica_sets=[ReplicaSet(pool=1, disks=(1, 2, 3), healthy=(1, 2))])
     assert Link("replicas", "degraded", "2 of 3 are healthy") in explain(state, "shop/data").chain
+
+
+def test_unfinished_replacement_of_credentials_is_reported_with_what_it_waits_for() -> None:
+    names = {"kind": "CurveCluster", "namespace": "own", "name": "c"}
+    condition = kube.Condition(**names, type="CredentialsReplaced", status="False", message="waiting for c-mds")
+    (finding,) = derive_findings(cluster(0, kubernetes=kube.Kubernetes(conditions=[condition])))
+    assert finding.evidence.endswith("CredentialsReplaced=False: waiting for c-mds")

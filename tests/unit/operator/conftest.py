@@ -33,6 +33,7 @@ from curve_operator.model.actions import (
     Scale,
     SetAdminState,
     SetFinalizers,
+    SetVolumes,
     StoreAuthority,
     StoreKeyring,
     StoreTrustBundle,
@@ -155,6 +156,8 @@ class World:
                 self.objects[key] = live
             case Scale(name=name, replicas=replicas):
                 self.objects["StatefulSet", name]["spec"]["replicas"] = replicas
+            case SetVolumes(object_type=object_type, name=name, volumes=volumes):
+                self.objects[object_type.resource.kind, name]["spec"]["template"]["spec"]["volumes"] = volumes
             case StoreAuthority(authority=authority):
                 values = authority_data(authority or tls.new_authority(action.secret, self.now, action.retired))
                 self._secret(settings, action.secret, values)
@@ -216,6 +219,7 @@ class World:
                     "owner": name,
                     "metadata": {
                         "name": f"{name}-{index}",
+                        "annotations": dict(item["spec"]["template"]["metadata"].get("annotations") or {}),
                         "labels": {
                             names.LABEL_COMPONENT: component,
                             names.LABEL_DAEMON: name,

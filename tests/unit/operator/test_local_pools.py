@@ -12,7 +12,7 @@ from curve_kube.objects.core import Taint
 from curve_operator import names
 from curve_operator.clients import mds
 from curve_operator.controllers.cluster import renaming
-from curve_operator.model.actions import DeletePool, Plan, SetAdminState
+from curve_operator.model.actions import DeletePool, SetAdminState
 from curve_operator.model.observed import MdsView, PoolView
 from curve_storage.proto import mds_pb2 as pb
 from tests.unit.operator.conftest import World
@@ -230,6 +230,6 @@ def test_replacement_of_credentials_names_the_cordon_that_keeps_a_local_chunkser
     world: World,
 ) -> None:
     settings = replace(world.settings, secret_suffix="-1-0123456789abcdef")
-    assert "cordon" not in renaming.plan_removal(settings, world.observed(), Plan())
+    assert "cordon" not in renaming.find_unfinished_restarts(settings, world.observed())
     world.nodes[1] = replace(world.nodes[1], unschedulable=True)
-    assert renaming.plan_removal(settings, world.observed(), Plan()).endswith("uncordon n1")
+    assert renaming.find_unfinished_restarts(settings, world.observed()).endswith("uncordon n1")

@@ -19,10 +19,12 @@ from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster import replacement
+from curve_operator.controllers.cluster.deadline import PHASE_TIMEOUT
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.controllers.cluster.write_secrets import SecretWriter
-from curve_operator.model.actions import ConditionUpdate, Delete, SecretAction
+from curve_operator.model.actions import ConditionUpdate, Delete, SecretAction, SetVolumes
+from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.replacement import CredentialsView
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
@@ -50,15 +52,20 @@ class Leak:
         self.renews = True
         """Whether the node plugin renews its certificate when that is due."""
         self.node_certificate = self._issue_to_node()
+        self.object_servers: dict[str, dict[str, Any]] = {}
+        """The Deployments of a paused file system, which no reconciler updates."""
+        self.kept_unready: set[str] = set()
+        """The StatefulSets whose pods keep running as they are, but are not ready."""
+        self.deleted_pods: list[str] = []
 
     @staticmethod
-    def pod(name: str, node: str, secret: str) -> Pod:
+    def pod(name: str, node: str, secret: str, application: str = "curve-csi", created: datetime = START) -> Pod:
         spec = {
             "nodeName": node,
             "containers": [{"name": "driver", "ports": [{"name": "http", "containerPort": 1}]}],
             "volumes": [{"name": "config", "projected": {"sources": [{"secret": {"name": secret}}]}}],
         }
-        metadata = {"name": name, "labels": {names.LABEL_NAME: "curve-csi"}}
+        metadata = {"name": name, "labels": {names.LABEL_NAME: application}, "creationTimestamp": created.isoformat()}
         return from_manifest(Pod, {"metadata": metadata, "spec": spec, "status": {"phase": "Running"}})
 
     def name(self, secret: str) -> str:
@@ -92,16 +99,22 @@ class Leak:
             if self.renews and is_renewal_due(self.node_certificate, bundle, world.now):
                 self.node_certificate = self._issue_to_node()
             report = CredentialReport([digest(bundle)], [self.node_certificate.decode()])
-            observed = replace(world.observed(), credentials=CredentialsView(self.pods, {"plugin": report}))
+            view = CredentialsView(self.pods, {"plugin": report}, OwnedObjects(self.object_servers.values()))
+            observed = replace(world.observed(), credentials=view)
             settings = world.settings
             plan, _ = make_plan(settings, observed, world.now)
             for action in plan.actions:
-                if not isinstance(action, SecretAction):
+                if isinstance(action, Delete) and action.kind == "Pod":
+                    self.deleted_pods.append(action.name)
+                    self.pods = [pod for pod in self.pods if pod.name != action.name]
+                if isinstance(action, SecretAction):
+                    with suppress(CurveError):
+                        await SecretWriter(cast(Any, self), settings, observed, world.now).apply(action)
+                elif isinstance(action, SetVolumes) and action.name in self.object_servers:
+                    self.object_servers[action.name]["spec"]["template"]["spec"]["volumes"] = action.volumes
+                else:
                     world.carry_out(replace(plan, actions=[action]))
-                    continue
-                with suppress(CurveError):
-                    await SecretWriter(cast(Any, self), settings, observed, world.now).apply(action)
-            world.run_all()
+            self._run_pods()
             # A rollout gives each restarted daemon some seconds to catch up.
             world.later(seconds=20)
         return next((each for each in plan.conditions if each.type == replacement.CONDITION), None)
@@ -109,6 +122,23 @@ class Leak:
     async def phase_after(self, times: int) -> str:
         condition = await self.reconcile(times)
         return condition.reason if condition else ""
+
+    async def reach(self, phase: str) -> ConditionUpdate:
+        """Reconcile until the condition has this reason, for at most an hour."""
+        for _ in range(180):
+            if (condition := await self.reconcile()) and condition.reason == phase:
+                return condition
+        raise AssertionError(f"the replacement has not reached {phase}: {condition}")
+
+    def _run_pods(self) -> None:
+        world = self.world
+        kept = {pod["owner"]: pod for pod in world.pods if pod["owner"] in self.kept_unready}
+        world.run_all()
+        for name in self.kept_unready:
+            world.run(name, ready=False)
+        # A StatefulSet does not replace a pod that is not ready.
+        for pod in world.pods:
+            pod["metadata"] = kept.get(pod["owner"], pod)["metadata"]
 
     def _issue_to_node(self) -> bytes:
         authority = parse_authority(self.world.observed().get(Secret, self.name("demo-ca")))
@@ -154,12 +184,13 @@ async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate
     old = leak.value("demo-ca", "tls.crt")
     leak.renews = False
     leak.request(generation=1)
-    assert await leak.phase_after(ENOUGH) == "Switching"
-    leak.world.later(days=3)
+    await leak.reach("Switching")
+    leak.world.now += PHASE_TIMEOUT - timedelta(minutes=2)
     assert await leak.phase_after(3) == "Switching"
     assert old in leak.value("demo-mds-tls", "ca.crt")
     assert b'"k1"' in leak.value("demo-keyring", "keyring.json")
     leak.world.nodes[0] = replace(leak.world.nodes[0], ready=False)
+    assert await leak.phase_after(2) == "Revoking"
     condition = await leak.reconcile(15)
     assert condition is not None and condition.ok and "not ready: n0" in condition.message
 
@@ -251,14 +282,119 @@ async def test_cluster_that_is_created_again_after_a_leak_avoids_the_default_nam
 
 
 async def test_keys_stay_until_the_last_pod_has_left_the_old_names(leak: Leak) -> None:
-    pod = leak.pod("objects", "n1", "demo-keyring")
-    labels = {names.LABEL_NAME: names.STORE_APPLICATION}
-    leak.pods.append(msgspec.structs.replace(pod, metadata=msgspec.structs.replace(pod.metadata, labels=labels)))
+    leak.pods.append(leak.pod("objects", "n1", "demo-keyring", names.STORE_APPLICATION))
     old = leak.key_secrets()
     leak.request(generation=1)
     condition = await leak.reconcile(ENOUGH)
     assert condition is not None and condition.message.startswith("waiting for objects to restart")
     assert leak.key_secrets() == old and "demo-keyring" in leak.secret_names()
+
+
+async def test_intruder_who_keeps_copysets_unhealthy_delays_the_restarts_only_until_the_deadline(leak: Leak) -> None:
+    world = leak.world
+    world.mds = replace(world.mds, copysets_healthy=0)
+    leak.request(generation=1)
+    condition = await leak.reach("Renaming")
+    deadline = datetime.fromisoformat(condition.message.rpartition("the deadline of this phase is ")[2])
+    # Three etcd members, three chunkservers, the MDS and the snapshotclone service restart one after another.
+    assert deadline - START == timedelta(minutes=1 + 10 + 8)
+
+    def count_moved() -> int:
+        workloads = (world.objects["StatefulSet", name] for name in world.chunkservers())
+        return sum(world.settings.keyring_secret in str(each) for each in workloads)
+
+    await leak.reconcile(10)
+    world.now = deadline - timedelta(seconds=1)
+    await leak.reconcile()
+    assert count_moved() == 0
+    await leak.reconcile()
+    assert count_moved() == 3
+    await leak.reach("Replaced")
+
+
+async def test_object_servers_of_a_paused_file_system_get_only_the_new_names_at_the_deadline(leak: Leak) -> None:
+    def deployment() -> dict[str, Any]:
+        sources = [{"configMap": {"name": "objects"}}, {"secret": {"name": leak.name("demo-keyring")}}]
+        volumes = [{"name": "a", "projected": {"sources": sources}}, {"name": "b", "secret": {"secretName": "own"}}]
+        spec = {"template": {"spec": {"containers": [{"name": "c", "image": "old"}], "volumes": volumes}}}
+        return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "objects"}, "spec": spec}
+
+    leak.object_servers["objects"] = deployment()
+    old_pod = leak.pod("objects-1", "n1", "demo-keyring", names.STORE_APPLICATION)
+    leak.pods.append(old_pod)
+    leak.request(generation=1)
+    await leak.reach("Distributing")
+    assert leak.object_servers["objects"] == deployment()
+
+    # The Deployment's previous ReplicaSet creates a pod that cannot start, which must not hold up the replacement.
+    leak.pods.append(msgspec.structs.replace(old_pod, status=msgspec.structs.replace(old_pod.status, phase="Pending")))
+    await leak.reach("Replaced")
+    assert leak.deleted_pods == ["objects-1"]
+
+
+async def test_daemon_on_a_failed_node_does_not_return_with_the_old_names(leak: Leak) -> None:
+    leak.world.nodes[1] = replace(leak.world.nodes[1], ready=False)
+    leak.pods.append(leak.pod("stranded", "n1", "demo-keyring", names.APPLICATION))
+    leak.request(generation=1)
+    assert await leak.phase_after(ENOUGH) == "Replaced"
+    assert leak.deleted_pods == ["stranded"]
+
+
+async def test_compromised_node_does_not_get_the_new_names_at_the_deadline(leak: Leak) -> None:
+    world = leak.world
+    world.nodes[2] = replace(world.nodes[2], taints=(Taint(key=names.TAINT_COMPROMISED, effect="NoExecute"),))
+    world.mds = replace(world.mds, error="flooded")
+    leak.request(generation=1)
+    await leak.reach("Replaced")
+    moved = [world.settings.keyring_secret in str(world.objects["StatefulSet", each]) for each in world.chunkservers()]
+    assert moved == [True, True, False]
+
+
+async def test_pod_that_never_answers_is_restarted_once_before_the_replacement_is_reported(leak: Leak) -> None:
+    old = leak.value("demo-ca", "tls.crt")
+    leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls"))
+    leak.request(generation=1)
+    await leak.reach("Revoking")
+    assert await leak.phase_after(10) == "Revoking"
+    assert old not in leak.value("demo-mds-tls", "ca.crt") and not leak.deleted_pods
+    leak.world.now += PHASE_TIMEOUT
+    assert await leak.phase_after(1) == "Revoking"
+    leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls", created=leak.world.now))
+    assert await leak.phase_after(2) == "Replaced"
+    assert leak.deleted_pods == ["flooded"]
+
+
+async def test_etcd_members_drop_the_old_ca_although_one_is_kept_unready(leak: Leak) -> None:
+    leak.request(generation=1)
+    await leak.reach("Distributing")
+    leak.kept_unready = {"demo-etcd-a"}
+
+    def trusted() -> set[str]:
+        members = (pod for pod in leak.world.pods if pod["owner"].startswith("demo-etcd"))
+        return {pod["metadata"]["annotations"].get(names.ANNOTATION_TRUST, "") for pod in members}
+
+    await leak.reach("Switching")
+    assert trusted() == {etcd.trust_hash(leak.value("demo-etcd-tls", "ca.crt"))} != {""}
+    await leak.reach("Replaced")
+    assert trusted() == {""}
+    assert leak.value("demo-etcd-tls", "ca.crt") == leak.value("demo-etcd-ca", "tls.crt")
+
+
+async def test_loss_of_the_quorum_of_etcd_does_not_keep_the_old_keys_valid(make_world: type[World]) -> None:
+    leak = Leak(make_world({**DIRECTORIES, "etcd": {"count": 1}}))
+    leak.world.nodes[0] = replace(leak.world.nodes[0], taints=(Taint(key=names.TAINT_COMPROMISED, effect="NoExecute"),))
+    leak.request(compromisedNodes=["n0"])
+    assert "etcd to be recreated" in (await leak.reach("Renaming")).message
+    await leak.reach("Replaced")
+
+
+async def test_clock_that_was_ahead_does_not_postpone_the_deadline(leak: Leak) -> None:
+    leak.world.mds = replace(leak.world.mds, copysets_healthy=0)
+    leak.world.later(days=2)
+    leak.request(generation=1)
+    await leak.reach("Renaming")
+    leak.world.later(days=-2)
+    await leak.reach("Replaced")
 
 
 async def test_etcd_members_do_not_restart_together_because_the_secret_of_their_ca_is_renamed(leak: Leak) -> None:

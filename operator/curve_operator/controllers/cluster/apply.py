@@ -33,6 +33,7 @@ from curve_operator.model.actions import (
     Scale,
     SetAdminState,
     SetFinalizers,
+    SetVolumes,
     StoreAuthority,
     StoreKeyring,
     StoreTrustBundle,
@@ -115,6 +116,8 @@ def _describe(action: Action) -> str:
             return "confirm the deletion"
         case Scale(name=name, replicas=replicas):
             return f"scale StatefulSet {name} to {replicas}"
+        case SetVolumes(name=name):
+            return f"set the volumes of {name}"
         case IssueCertificate(secret=secret) | StoreTrustBundle(secret=secret):
             return f"write Secret {secret}"
         case StoreAuthority():
@@ -163,6 +166,9 @@ async def _apply_action(
         case Scale(name=name, replicas=replicas):
             scale = {"spec": {"replicas": replicas}}
             await kube.patch(StatefulSet, name, settings.namespace, scale)
+        case SetVolumes():
+            change = {"spec": {"template": {"spec": {"volumes": action.volumes}}}}
+            await kube.patch(action.object_type, action.name, settings.namespace, change)
         case CreatePool():
             secret = observed.get(Secret, settings.client_secret)
             client = await mds.client(settings, secret)

@@ -31,10 +31,13 @@ def must_confirm(settings: ClusterSettings, observed: ObservedCluster, pod: Pod)
 
     A pod on a failed node cannot answer, and gets the current Secrets when the node returns.
     """
+    return is_on_usable_node(settings, observed, pod) and can_report(observed, pod)
+
+
+def is_on_usable_node(settings: ClusterSettings, observed: ObservedCluster, pod: Pod) -> bool:
+    """Return whether a pod's node is ready and not compromised."""
     node = observed.nodes_by_name.get(pod.spec.node_name)
-    if node is None or not node.ready or node.name in observed.compromised_nodes(settings.credentials):
-        return False
-    return can_report(observed, pod)
+    return node is not None and node.ready and node.name not in observed.compromised_nodes(settings.credentials)
 
 
 def can_report(observed: ObservedCluster, pod: Pod) -> bool:
@@ -54,14 +57,18 @@ def mounted_secrets(observed: ObservedCluster, pod: Pod) -> list[Secret]:
     return [secret for secret in found if secret is not None]
 
 
-def find_lagging(settings: ClusterSettings, observed: ObservedCluster, phase: Phase) -> str:
-    """Return who has not confirmed the phase, as words for a message, or "" if everyone has."""
-    lagging = sorted(
-        pod.name
+def list_unconfirmed(settings: ClusterSettings, observed: ObservedCluster, phase: Phase) -> list[Pod]:
+    """Return the pods that must confirm the phase and have not."""
+    return [
+        pod
         for pod in observed.credentials.pods
         if must_confirm(settings, observed, pod) and not _has_confirmed(settings, observed, pod, phase)
-    )
-    if lagging:
+    ]
+
+
+def find_lagging(settings: ClusterSettings, observed: ObservedCluster, phase: Phase) -> str:
+    """Return who has not confirmed the phase, as words for a message, or "" if everyone has."""
+    if lagging := sorted(pod.name for pod in list_unconfirmed(settings, observed, phase)):
         return f"the pods {names.abbreviate(lagging)}"
     # etcd loads its CAs only at startup.
     if not settings.etcd.external:

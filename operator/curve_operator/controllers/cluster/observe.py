@@ -115,14 +115,18 @@ async def _observe_credentials(
     # Such a change advances only when the pods report that they have loaded the new files. At other times, only the
     # pods on compromised nodes matter.
     predicates = []
+    object_servers = OwnedObjects()
     if replacement.is_pending(settings, observed):
         predicates.append(confirmation.must_confirm)
+        labels = {names.LABEL_NAME: names.STORE_APPLICATION, names.LABEL_CLUSTER: settings.name}
+        found = await list_owned(kube, [Deployment], settings.namespace, selectors.match_labels(labels))
+        object_servers = OwnedObjects(found)
     if tls_mode.is_pending(settings, observed):
         predicates.append(tls_mode.must_confirm)
     if predicates:
         pods = await kube.list_all(Pod, settings.namespace, strict=True)
         asked = [pod for pod in pods if any(must_confirm(settings, observed, pod) for must_confirm in predicates)]
-        return CredentialsView(pods, await fetch_reports(asked))
+        return CredentialsView(pods, await fetch_reports(asked), object_servers)
     pods = []
     for node in settings.credentials.compromised_nodes:
         pods += await kube.list_all(Pod, settings.namespace, fields=match_fields({"spec.nodeName": node}), strict=True)

@@ -11,18 +11,23 @@ that signs tokens. All certificates follow from the CAs, and are planned elsewhe
     Revoking       the old keys are removed              all pods refuse them
     Replaced       nothing changes                       never
 
-No clock is involved. If a compromised node gets access again, in any phase, the replacement returns to Isolating.
+Isolating waits only for the administrator. Each of the next four phases also ends at a deadline, so that an intruder
+cannot delay it (see `deadline`). If a compromised node gets access again, the replacement returns to Isolating.
 """
 
 from __future__ import annotations
+
+from datetime import datetime
 
 from curve_kube.objects.core import Secret
 from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.components.base import PlanContext
 from curve_operator.controllers.cluster import confirmation, renaming
+from curve_operator.controllers.cluster.deadline import PHASE_TIMEOUT, find_deadline, plan_forced_restarts
 from curve_operator.controllers.cluster.secrets import parse_authority, parse_keyring
 from curve_operator.etcd import member_list
+from curve_operator.etcd.changes import format_time
 from curve_operator.model.actions import (
     AdvanceReplacement,
     ConditionUpdate,
@@ -64,7 +69,7 @@ def plan_replacement(context: PlanContext, plan: Plan) -> None:
     # `is` tells a Secret without a record from one whose keys were replaced because `spec.credentials` was removed.
     if not request and all(state is NEVER_REQUESTED for state in states.values()):
         return
-    phases = {name: state.phase if state.request == request else Phase.ISOLATING for name, state in states.items()}
+    phases = {name: _effective_phase(state, request, context.now) for name, state in states.items()}
     # A failed write can leave one Secret behind. The others wait for it.
     phase = min(phases.values(), key=lambda each: each.position)
 
@@ -73,30 +78,44 @@ def plan_replacement(context: PlanContext, plan: Plan) -> None:
     elif exposure := _find_exposure(settings, observed):
         # The present keys and names have leaked as well, even if a replacement has ended.
         for name in (name for name, each in phases.items() if each is not Phase.ISOLATING):
-            plan.add(AdvanceReplacement(name, Replacement(request, Phase.ISOLATING), f"waiting for {exposure}"))
+            state = Replacement(request, Phase.ISOLATING, context.now)
+            plan.add(AdvanceReplacement(name, state, f"waiting for {exposure}"))
         _report_waiting(plan, Phase.ISOLATING, exposure)
     elif phase is Phase.REPLACED:
         # A restore of the namespace can bring back Secrets with old names.
-        renaming.plan_removal(settings, observed, plan)
+        plan.actions += renaming.plan_completion(settings, observed)
         plan.conditions.append(ConditionUpdate(CONDITION, True, phase.value, _describe_result(settings, observed)))
-    elif remedy := _find_etcd_remedy(context):
-        _report_waiting(plan, phase, remedy)
     elif phase is Phase.ISOLATING:
         # No exposure was found above, so the isolation is complete.
         plan.add(RenameSecrets("replacing the credentials: an intruder may be watching the Secrets"))
         _report_waiting(plan, phase, "the Secrets to be copied to new names")
-    elif unfinished := _plan_end_of_phase(context, plan, phase):
-        _report_waiting(plan, phase, unfinished)
     else:
-        reason = f"replacing the credentials: the phase {phase.value} has ended"
-        for name in (name for name, each in phases.items() if each is phase):
-            plan.add(AdvanceReplacement(name, Replacement(request, phase.following), reason))
-        _report_waiting(plan, phase, "the next phase to begin")
+        _plan_phase(context, plan, phase, {name: states[name] for name, each in phases.items() if each is phase})
 
 
 def is_pending(settings: ClusterSettings, observed: ObservedCluster) -> bool:
     """Return whether a replacement has been requested and has not ended."""
     return any(settings.credentials.is_pending_for(observed.get(Secret, name)) for name in settings.key_secrets)
+
+
+def _effective_phase(state: Replacement, request: str, now: datetime) -> Phase:
+    """Return the phase that a Secret records, or ISOLATING if its replacement must start again."""
+    # A clock that was ahead must not postpone the deadline.
+    is_misdated = state.phase is not Phase.REPLACED and state.started > now + PHASE_TIMEOUT
+    return Phase.ISOLATING if state.request != request or is_misdated else state.phase
+
+
+def _plan_phase(context: PlanContext, plan: Plan, phase: Phase, states: dict[str, Replacement]) -> None:
+    """Wait for a phase that has a deadline, or begin the next one. `states` has the Secrets in this phase, by name."""
+    deadline = find_deadline(context.observed, phase, min(state.started for state in states.values()))
+    if unfinished := _plan_end_of_phase(context, plan, phase, deadline):
+        what = _find_etcd_remedy(context) or unfinished
+        _report_waiting(plan, phase, f"{what}; the deadline of this phase is {format_time(deadline)}")
+        return
+    reason = f"replacing the credentials: the phase {phase.value} has ended"
+    for name, state in states.items():
+        plan.add(AdvanceReplacement(name, Replacement(state.request, phase.following, context.now), reason))
+    _report_waiting(plan, phase, "the next phase to begin")
 
 
 def _report_waiting(plan: Plan, phase: Phase, what: str) -> None:
@@ -166,21 +185,26 @@ def _find_etcd_remedy(context: PlanContext) -> str:
     )
 
 
-def _plan_end_of_phase(context: PlanContext, plan: Plan, phase: Phase) -> str:
-    """Plan the deletion of any Secrets with old names, and return what the phase must still wait for, or ""."""
-    if old_names_remain := renaming.plan_removal(context.settings, context.observed, plan):
-        return old_names_remain
-    return _find_unconfirmed(context, plan, phase)
-
-
-def _find_unconfirmed(context: PlanContext, plan: Plan, phase: Phase) -> str:
-    """Return what to wait for until all pods use the keys of this phase, or ""."""
+def _plan_end_of_phase(context: PlanContext, plan: Plan, phase: Phase, deadline: datetime) -> str:
+    """Plan the deletions and restarts that end a phase, and return what it must still wait for, or ""."""
+    settings = context.settings
+    observed = context.observed
+    is_overdue = context.now >= deadline
+    awaits_rollouts = phase is Phase.RENAMING and not is_overdue
+    if awaits_rollouts and (restarts := renaming.find_unfinished_restarts(settings, observed)):
+        return restarts
+    if completion := renaming.plan_completion(settings, observed):
+        plan.actions += completion
+        return "the Secrets with the old names, and the pods that mount them, to be deleted"
     if phase is Phase.RENAMING:
         # No key has changed yet.
         return ""
     if any(isinstance(action, IssueCertificate | StoreTrustBundle) for action in plan.actions):
         return f"the Secrets of the certificates {_GOALS[phase]}"
-    lagging = confirmation.find_lagging(context.settings, context.observed, phase)
+    if is_overdue:
+        restarting = plan_forced_restarts(context, plan, phase, deadline)
+        return f"{names.abbreviate(restarting)} to restart and {_GOALS[phase]}" if restarting else ""
+    lagging = confirmation.find_lagging(settings, observed, phase)
     return f"{lagging} {_GOALS[phase]}" if lagging else ""
 
 

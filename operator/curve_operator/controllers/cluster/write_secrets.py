@@ -145,7 +145,7 @@ class SecretWriter:
             await self._write_keyring(with_suffix(settings.keyring_secret, suffix), ring, progress={})
             return
         excluded = {settings.trust_secret, *settings.superseded_secrets(stored)}
-        progress = _record(Replacement(settings.credentials.request, Phase.RENAMING))
+        progress = _record(Replacement(settings.credentials.request, Phase.RENAMING, self.now))
         for name in (each.name for each in stored if each.name not in excluded):
             await self._copy(name, suffix, progress if name in settings.key_secrets else {})
 

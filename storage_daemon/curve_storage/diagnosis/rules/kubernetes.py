@@ -25,7 +25,7 @@ _STARTUP_SECONDS: Final = 60
 """Seconds after its creation during which one of Curve's pods may be unready without being reported."""
 # For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
-    **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp"), "False"),
+    **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp", "CredentialsReplaced"), "False"),
     **dict.fromkeys(("DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"), "True"),
 }
 

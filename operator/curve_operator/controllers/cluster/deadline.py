@@ -1,0 +1,91 @@
+"""Limit how long a phase of the replacement of leaked credentials waits, and plan its end at the deadline.
+
+Until its deadline, a phase keeps the cluster available: daemons restart one failure domain at a time while the others
+are healthy, and the keys change only when all pods have confirmed. An intruder can prevent both, with the stolen
+credentials or by flooding a port. After the deadline, the operator therefore relies only on the API server and the
+kubelets of trusted nodes. That can pause I/O. It loses no data, because a daemon acknowledges only what is durable.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import StatefulSet
+from curve_operator import names
+from curve_operator.components import etcd
+from curve_operator.components.base import PlanContext
+from curve_operator.controllers.cluster import confirmation
+from curve_operator.model.actions import Apply, Delete, Plan
+from curve_operator.model.observed import ObservedCluster, component_of, data_node, is_local, parse_time
+from curve_operator.model.replacement import Phase
+
+PHASE_TIMEOUT = timedelta(minutes=10)
+"""How long a phase waits. The kubelets update the pods' files, and etcd restarts, in a fraction of this time."""
+TIME_PER_RESTART = timedelta(minutes=1)
+"""How much longer the phase RENAMING waits for each step of its rolling restart."""
+
+
+def find_deadline(observed: ObservedCluster, phase: Phase, started: datetime) -> datetime:
+    """Return the deadline of a phase that began at `started`."""
+    if phase is not Phase.RENAMING:
+        return started + PHASE_TIMEOUT
+    # The daemons of one kind on one node restart together.
+    workloads = observed.objects.of_kind(StatefulSet)
+    steps = {(component_of(each), is_local(each), data_node(each) or each.name) for each in workloads}
+    return started + PHASE_TIMEOUT + len(steps) * TIME_PER_RESTART
+
+
+def plan_forced_restarts(context: PlanContext, plan: Plan, phase: Phase, deadline: datetime) -> list[str]:
+    """Restart, all at once, what may not have loaded the keys of an overdue phase. Return the names to wait for."""
+    waited_for = _plan_etcd_restarts(context, plan)
+    # The earlier phases need not restart a pod that has not confirmed. At worst, it loses its connections until its
+    # files are updated. But the replacement must not be reported as complete while a pod may accept the old keys.
+    if phase is Phase.REVOKING:
+        waited_for += _plan_unconfirmed_restarts(context, plan, deadline)
+    return sorted(set(waited_for))
+
+
+def _plan_etcd_restarts(context: PlanContext, plan: Plan) -> list[str]:
+    """Restart the etcd members that were started with other CAs, because etcd loads them only at startup."""
+    observed = context.observed
+    if context.settings.etcd.external:
+        return []
+    trust = etcd.desired_trust(context)
+    waited_for = []
+    for manifest in etcd.member_workloads(context):
+        live = context.workload(manifest["metadata"]["name"])
+        if live is None or live.spec.replicas == 0:
+            continue
+        reason = f"{live.name} has not loaded the CAs by the deadline"
+        if live.spec.template.metadata.annotations.get(names.ANNOTATION_TRUST, "") != trust:
+            plan.add(Apply(manifest, reason))
+            waited_for.append(live.name)
+        for pod in observed.pods_of(live.name):
+            if pod.metadata.annotations.get(names.ANNOTATION_TRUST, "") == trust:
+                continue
+            # A StatefulSet does not replace a pod that is not ready.
+            if not pod.is_deleting:
+                plan.add(Delete(Pod, pod.name, reason))
+            if confirmation.is_on_usable_node(context.settings, observed, pod):
+                waited_for.append(live.name)
+    return waited_for
+
+
+def _plan_unconfirmed_restarts(context: PlanContext, plan: Plan, deadline: datetime) -> list[str]:
+    """Restart each pod that has not confirmed the revocation, but only once."""
+    waited_for = []
+    for pod in confirmation.list_unconfirmed(context.settings, context.observed, Phase.REVOKING):
+        # The report of an etcd member does not show what it trusts.
+        if component_of(pod) == etcd.NAME:
+            continue
+        created = pod.metadata.creation_timestamp
+        is_restarted = bool(created) and parse_time(created) >= deadline
+        if not is_restarted and not pod.is_deleting:
+            plan.add(
+                Delete(Pod, pod.name, f"{pod.name} has not confirmed by the deadline that it refuses the old keys")
+            )
+        # A restarted pod has started with the present Secrets, so it is waited for only if it reports otherwise.
+        if not is_restarted or pod.name in context.observed.credentials.reports:
+            waited_for.append(pod.name)
+    return waited_for
