@@ -48,7 +48,7 @@ def replace_credentials(site: LifecycleInstallation) -> None:
     suffix = site.status()["secretSuffix"]
     site.kubectl("patch", "curvecluster", CLUSTER, "--type=merge", "-p", '{"spec":{"credentials":null}}')
     site.kubectl("taint", "node", node.name, f"{names.TAINT_COMPROMISED}-", "node.kubernetes.io/out-of-service-")
-    site.kubectl("label", "node", node.name, "node-restriction.kubernetes.io/curve-compromised-")
+    site.kubectl("label", "node", node.name, f"{names.LABEL_COMPROMISED}-")
     node.start()
 
     def is_replaced_again() -> bool:

@@ -21,7 +21,7 @@ from curve_kube.objects.core import Node
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
 from curve_operator import names
-from curve_operator.model.replacement import has_compromised_taint
+from curve_operator.model.replacement import is_marked_compromised
 from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
 from curve_storage.errors import CurveError, NotFound, PermissionDenied
 from curve_storage.system.headroom import KEEP_FREE
@@ -84,7 +84,7 @@ def survey_nodes(kubectl: Kubectl, base: dict[str, Any], selector: str, director
     not_windows = selectors.match_expression("kubernetes.io/os", "NotIn", ["windows"])
     nodes = kubectl.list(Node, labels=selectors.match_all(not_windows, selectors.from_command_line(selector)))
     # An intruder can report an isolated node as ready, and could read the image pull Secrets of a pod there.
-    nodes = [node for node in nodes if not has_compromised_taint(node.spec.taints)]
+    nodes = [node for node in nodes if not is_marked_compromised(node.metadata.labels, node.spec.taints)]
     ready = [node.name for node in nodes if node.is_ready]
     if not ready:
         raise NotFound("no ready Linux node was found", todo="Check `kubectl get nodes` and --selector")

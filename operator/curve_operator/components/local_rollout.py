@@ -20,7 +20,7 @@ from curve_operator.components import replica_server
 from curve_operator.components.base import PlanContext
 from curve_operator.model.actions import Action, Plan
 from curve_operator.model.observed import containers_ready, is_rolled_out, is_up, parse_time, ready_since
-from curve_operator.model.placement import tolerates_taints
+from curve_operator.model.placement import admits_pod
 from curve_operator.planning.rollout import has_same_template, plan_rollout
 
 START_TIMEOUT = timedelta(minutes=10)
@@ -136,7 +136,8 @@ def _observe_rollout(context: PlanContext, desired: Mapping[str, Manifest], reti
 
     tolerations = context.settings.storage.pods.tolerations
     schedulable = {node.name for node in observed.nodes if node.ready and not node.unschedulable}
-    usable = schedulable & {node.name for node in observed.nodes if tolerates_taints(node, tolerations)}
+    schedulable -= observed.compromised_nodes(context.settings.credentials)
+    usable = schedulable & {node.name for node in observed.nodes if admits_pod(node, tolerations)}
     return _Rollout(
         nodes=nodes,
         running=running,

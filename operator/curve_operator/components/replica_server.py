@@ -10,8 +10,8 @@ servers. A daemon on a PVC has no fixed node, and is a server of its own.
 A *local pool* keeps a single replica on one node. Its disks share no copyset with others, so their state never holds up
 a restart. A slot's `target_zone` is the real zone to which it is moving from a simulated one.
 
-A node is *compromised* if the spec or a taint declares that an intruder controls it. A rollout's *gate* is the reason
-why no healthy daemon may restart now, or "".
+A node is *compromised* if the spec, a label or a taint says that an intruder controls it. A rollout's *gate* is the
+reason why no healthy daemon may restart now, or "".
 """
 
 from __future__ import annotations

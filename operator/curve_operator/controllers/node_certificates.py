@@ -32,7 +32,7 @@ from curve_operator.api.cluster_spec import Credentials
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.cluster.secrets import parse_authority
-from curve_operator.model.replacement import has_compromised_taint
+from curve_operator.model.replacement import is_marked_compromised
 from curve_operator.pki import authority as tls
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import HANG_AFTER_SECONDS, note_progress, repeat
@@ -149,8 +149,10 @@ async def process_request(kube: KubeClient, manifest: Manifest, signer: SignerCl
         node = node_of(pod, requester.pod_uid)
         if node in compromised:
             raise PermissionDenied(f"node {node} is listed in spec.credentials.compromisedNodes of the cluster")
-        if host is not None and has_compromised_taint(host.spec.taints):
-            raise PermissionDenied(f"node {node} has the taint {names.TAINT_COMPROMISED}")
+        if host is not None and is_marked_compromised(host.metadata.labels, host.spec.taints):
+            raise PermissionDenied(
+                f"node {node} has the taint {names.TAINT_COMPROMISED} or the label {names.LABEL_COMPROMISED}"
+            )
     except PermissionDenied as refusal:
         return await add_condition("Denied", refusal.what)
     # Without a CA, this raises and the CSR is retried after every restart of the watch. The denials therefore come

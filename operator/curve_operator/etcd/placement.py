@@ -11,7 +11,7 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from curve_operator.model.placement import ZONE_LABEL, Node, tolerates_taints
+from curve_operator.model.placement import ZONE_LABEL, Node, admits_pod
 from curve_operator.model.settings import EtcdSettings
 
 MIN_NODE_READY_TIME = timedelta(minutes=1)
@@ -64,9 +64,7 @@ def member_placement(etcd: EtcdSettings, nodes: Sequence[Node], candidates: Sequ
     known = {node.name: node for node in nodes}
     desired = [known[name] for name in candidates if etcd.pods.node_selector.items() <= known[name].labels.items()]
     usable = [
-        node
-        for node in desired
-        if node.ready and not node.unschedulable and tolerates_taints(node, etcd.pods.tolerations)
+        node for node in desired if node.ready and not node.unschedulable and admits_pod(node, etcd.pods.tolerations)
     ]
     return MemberPlacement(known, tuple(node.name for node in desired), tuple(node.name for node in usable))
 

@@ -30,12 +30,7 @@ from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import ExistingDaemon, Node
-from curve_operator.model.replacement import (
-    NO_CREDENTIALS_VIEW,
-    CredentialSettings,
-    CredentialsView,
-    has_compromised_taint,
-)
+from curve_operator.model.replacement import NO_CREDENTIALS_VIEW, CredentialSettings, CredentialsView
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool, local_pool_name
 from curve_storage.system.network import host_of
 
@@ -372,12 +367,12 @@ class ObservedCluster(ObservedResource):
         return {path for path in self.mds.store_volumes if names.parse_added_store(path)[0] in first}
 
     def compromised_nodes(self, credentials: CredentialSettings) -> frozenset[str]:
-        """Return the names of the nodes that the spec lists as compromised, or that are tainted as such."""
-        return credentials.compromised_nodes | self._tainted_as_compromised
+        """Return the names of the nodes that the spec lists as compromised, or that are marked as such."""
+        return credentials.compromised_nodes | self._marked_as_compromised
 
     @cached_property
-    def _tainted_as_compromised(self) -> frozenset[str]:
-        return frozenset(node.name for node in self.nodes if has_compromised_taint(node.taints))
+    def _marked_as_compromised(self) -> frozenset[str]:
+        return frozenset(node.name for node in self.nodes if node.is_compromised)
 
     def stranded_pods(self, component: str) -> list[Pod]:
         """Return the pods of a component that cannot finish terminating, because their node is not ready."""

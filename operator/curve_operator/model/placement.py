@@ -22,6 +22,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from curve_kube.objects.core import Taint
+from curve_operator.model.replacement import is_marked_compromised
 from curve_operator.model.settings import DiskRequest
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 
@@ -40,6 +41,11 @@ class Node:
     ready: bool = True
     ready_since: datetime | None = None
     kernel: str = ""
+
+    @property
+    def is_compromised(self) -> bool:
+        """Whether the node is labeled or tainted as compromised."""
+        return is_marked_compromised(self.labels, self.taints)
 
     @property
     def is_linux(self) -> bool:
@@ -165,9 +171,9 @@ class ClusterLayout:
         return [slot for slot in self.slots if slot.disk.pool == pool]
 
 
-def tolerates_taints(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether the tolerations allow a pod to be scheduled despite the node's taints."""
-    return all(
+def admits_pod(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a node may get a pod with these tolerations. A compromised node gets none."""
+    return not node.is_compromised and all(
         taint.effect == "PreferNoSchedule" or any(_matches(taint, toleration) for toleration in tolerations)
         for taint in node.taints
     )

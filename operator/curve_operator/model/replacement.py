@@ -73,11 +73,16 @@ def stored_replacement(secret: Secret | None) -> Replacement:
 
 
 def has_compromised_taint(taints: Sequence[Taint]) -> bool:
-    """Return whether an administrator has isolated a node as compromised.
-
-    Unlike an entry in `spec.credentials`, the taint survives a rollback of the release and a restore of the resource.
-    """
+    """Return whether a node has the taint that evicts the pods of a compromised node."""
     return any(taint.key == names.TAINT_COMPROMISED and taint.effect == "NoExecute" for taint in taints)
+
+
+def is_marked_compromised(labels: Mapping[str, str], taints: Sequence[Taint]) -> bool:
+    """Return whether an administrator has labeled or tainted a node as compromised.
+
+    Unlike an entry in `spec.credentials`, these marks survive a rollback of the release and a restore of the resource.
+    """
+    return names.LABEL_COMPROMISED in labels or has_compromised_taint(taints)
 
 
 @dataclass(frozen=True)

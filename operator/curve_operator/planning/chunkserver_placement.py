@@ -26,7 +26,7 @@ from curve_operator.model.placement import (
     ExistingDaemon,
     Node,
     Slot,
-    tolerates_taints,
+    admits_pod,
 )
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
 from curve_operator.planning.pool_zones import PoolZones, zones_of
@@ -103,7 +103,7 @@ def _list_storage_nodes(settings: ClusterSettings, nodes: Sequence[Node], in_use
             if node.name in named or any(node.labels.get(key) != text for key, text in storage.node_selector.items()):
                 continue
             # A node that is already in use stays selected while it is cordoned or unreachable.
-            if node.name in in_use or (not node.unschedulable and tolerates_taints(node, storage.pods.tolerations)):
+            if node.name in in_use or (not node.unschedulable and admits_pod(node, storage.pods.tolerations)):
                 requests.append(NodeRequest(node.name, "", storage.disks))
     return requests
 

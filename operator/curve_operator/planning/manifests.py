@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import re
@@ -63,9 +64,22 @@ def _require_plain(value: object) -> object:
     return value
 
 
+def _avoid_compromised_nodes(pod_affinity: dict[str, Any]) -> dict[str, Any]:
+    """Return an affinity that also excludes the nodes that are labeled as compromised, whatever the pod tolerates."""
+    result = copy.deepcopy(pod_affinity)
+    required = result.setdefault("nodeAffinity", {}).setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
+    is_trusted = {"key": names.LABEL_COMPROMISED, "operator": "DoesNotExist"}
+    # A node must match any one term, so each gets the condition.
+    required["nodeSelectorTerms"] = [
+        {**term, "matchExpressions": [*term.get("matchExpressions", []), is_trusted]}
+        for term in required.get("nodeSelectorTerms", [{}])
+    ]
+    return result
+
+
 @cache
 def _environment() -> jinja2.Environment:
-    return jinja2.Environment(
+    environment = jinja2.Environment(
         loader=jinja2.PackageLoader("curve_operator", "templates"),
         undefined=jinja2.StrictUndefined,
         # The output is YAML, so nothing is ever escaped as HTML. This setting marks the output of macros as Markup.
@@ -73,6 +87,8 @@ def _environment() -> jinja2.Environment:
         finalize=_require_plain,
         trim_blocks=False,
     )
+    environment.filters["avoid_compromised_nodes"] = _avoid_compromised_nodes
+    return environment
 
 
 def render(settings: ClusterSettings, template: str, **values: Any) -> Manifest:

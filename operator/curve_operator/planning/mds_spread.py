@@ -16,7 +16,7 @@ from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.observed import ObservedCluster, component_of, is_up, parse_time, ready_since
-from curve_operator.model.placement import Node, tolerates_taints
+from curve_operator.model.placement import Node, admits_pod
 from curve_operator.model.settings import ClusterSettings, PodOptions
 
 MOVE_INTERVAL = timedelta(seconds=15)
@@ -91,5 +91,5 @@ def can_schedule(node: Node, pods: PodOptions) -> bool:
         and node.is_linux
         and not node.unschedulable
         and pods.node_selector.items() <= node.labels.items()
-        and tolerates_taints(node, pods.tolerations)
+        and admits_pod(node, pods.tolerations)
     )

@@ -228,7 +228,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
         await first.require(Secret, "curve-ca", NAMESPACE)
 
 
-@pytest.mark.parametrize("isolation", ["taint", "deletion"])
+@pytest.mark.parametrize("isolation", ["taint", "label", "deletion"])
 async def test_isolation_ends_the_requests_that_a_node_has_left_for_a_missing_cluster(
     site: CertificateHarness, operator: KubeClient, isolation: str
 ) -> None:
@@ -245,6 +245,9 @@ async def test_isolation_ends_the_requests_that_a_node_has_left_for_a_missing_cl
         if isolation == "taint":
             tainted = {"taints": [{"key": names.TAINT_COMPROMISED, "effect": "NoExecute"}]}
             site.plane.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": tainted})
+        elif isolation == "label":
+            metadata = {"name": name, "labels": {names.LABEL_COMPROMISED: "true"}}
+            site.plane.apply({"apiVersion": "v1", "kind": "Node", "metadata": metadata})
         else:
             site.plane.kubectl("delete", "pod", name, "-n", NAMESPACE, "--force")
         await node_certificates.process_request(operator, request, signer, datetime.now(UTC))

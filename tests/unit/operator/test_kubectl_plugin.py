@@ -302,6 +302,8 @@ def test_no_probe_pod_goes_to_an_isolated_node_that_claims_to_be_ready(monkeypat
         from_manifest(Node, {"metadata": {"name": name}, "spec": {"taints": each}, "status": ready})
         for name, each in taints.items()
     ]
+    labeled = {"name": "labeled", "labels": {names.LABEL_COMPROMISED: "true"}}
+    nodes.append(from_manifest(Node, {"metadata": labeled, "status": ready}))
     created: list[dict[str, Any]] = []
     kubectl = Kubectl(namespace="curve-system")
     monkeypatch.setattr(kubectl, "list", lambda *_, **__: nodes)

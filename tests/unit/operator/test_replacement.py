@@ -203,6 +203,27 @@ async def test_tainted_node_cannot_block_a_replacement_after_a_rollback_has_drop
     assert await leak.phase_after(ENOUGH) == "Replaced"
 
 
+def test_no_daemon_is_placed_on_a_labeled_node_whatever_it_tolerates(make_world: type[World]) -> None:
+    placement = {"tolerations": [{"operator": "Exists"}]}
+    spec = {**DIRECTORIES, "placement": placement, "metaserver": {}, "dashboard": {"enabled": True}}
+    world = make_world(spec, nodes=4)
+    world.nodes[0] = replace(world.nodes[0], labels={names.LABEL_COMPROMISED: "true"})
+    for _ in range(5):
+        world.step()
+        world.run_all()
+    workloads = [each for (kind, _), each in world.objects.items() if kind in ("StatefulSet", "Deployment")]
+    assert {each["metadata"]["annotations"].get(names.ANNOTATION_NODE) for each in workloads} == {
+        None,
+        "n1",
+        "n2",
+        "n3",
+    }
+    for each in workloads:
+        (required,) = each["spec"]["template"]["spec"]["affinity"]["nodeAffinity"].values()
+        for term in required["nodeSelectorTerms"]:
+            assert {"key": names.LABEL_COMPROMISED, "operator": "DoesNotExist"} in term["matchExpressions"]
+
+
 async def test_secrets_wait_for_one_that_cannot_be_written(leak: Leak) -> None:
     old = leak.value("demo-ca", "tls.crt")
     leak.unwritable = {"demo-etcd-ca"}

@@ -58,7 +58,9 @@ def test_each_chunkserver_gets_a_claim_and_stays_in_its_zone(four: Any) -> None:
             {"storage": "100Gi"},
         )
         pod = pod_spec(four, daemon)
-        assert pod["nodeSelector"] == {OS_LABEL: "linux", ZONE_LABEL: zone} and "nodeAffinity" not in pod["affinity"]
+        assert pod["nodeSelector"] == {OS_LABEL: "linux", ZONE_LABEL: zone} and "matchFields" not in str(
+            pod["affinity"]
+        )
         assert [volume["name"] for volume in pod["volumes"]] == ["tmp", "config"]
         config = yaml.safe_load(four.objects["ConfigMap", daemon]["data"]["chunkserver.yaml"])
         assert (config["zone"], config["server"], config["chunk_files"]) == (zone, daemon, {"size": "90%"})
