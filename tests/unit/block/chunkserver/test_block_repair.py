@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -312,3 +313,25 @@ async def test_chunk_installed_early_from_snapshot_is_not_repaired_with_old_bloc
     await group.repairer.repair(group.mine, 1, [0])
     await sink.commit(taken.index)
     assert await group.read(1, 0, 2) == block(11) + block(20)
+
+
+async def test_repair_that_arrives_as_the_lock_passes_to_a_waiter_does_not_repeat_its_fetch(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group.write(1, 0, 10, 11)
+    for number in (0, 1):
+        group.rot(1, number)
+    fetch = group.replicas.fetch
+
+    async def slow_fetch(node: int, request: FetchRequest) -> object:
+        await asyncio.sleep(0.01)
+        return await fetch(node, request)
+
+    monkeypatch.setattr(group.replicas, "fetch", slow_fetch)
+
+    async def repair_both_blocks() -> None:
+        for number in (0, 1):
+            await group.repairer.repair(group.mine, 1, [number])
+
+    await asyncio.gather(repair_both_blocks(), group.repairer.repair(group.mine, 1, [1]))
+    assert [offset for _, offset, _ in group.replicas.asked] == [0, BLOCK_SIZE]

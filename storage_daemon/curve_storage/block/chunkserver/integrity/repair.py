@@ -15,6 +15,7 @@ from array import array
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
 from crc32c import crc32c
@@ -106,7 +107,8 @@ class Repairer:
         self._member_id = member_id
         self._replicas = replicas
         self._sleep = sleep
-        self._locks: dict[tuple[int, int], asyncio.Lock] = {}
+        self._locks: WeakValueDictionary[tuple[int, int], asyncio.Lock] = WeakValueDictionary()
+        """The lock of each chunk, by group and chunk ID. It exists for as long as a repair holds or awaits it."""
         self.unrepairable: dict[int, dict[int, DamagedChunk]] = {}
         """For each Raft group without another member, the chunks with bad blocks. The scrub removes healed ones."""
         self._failure_rank: dict[int, int] = {}
@@ -129,17 +131,9 @@ class Repairer:
             Corruption: No replica has a good copy.
             Unavailable: A replica that may have one cannot be reached.
         """
-        key = (copyset.group, chunk)
-        lock = self._locks.setdefault(key, asyncio.Lock())
-        try:
-            async with lock:
-                for first, count in block_runs(blocks, MAX_FETCH_BLOCKS):
-                    await self._repair_run(copyset, chunk, first, count, wait_for_peers)
-        finally:
-            # This can drop a lock that still has waiters, so two repairs may overlap. That only repeats a fetch,
-            # because `install` replaces only blocks that are still bad.
-            if not lock.locked():
-                self._locks.pop(key, None)
+        async with self._locks.setdefault((copyset.group, chunk), asyncio.Lock()):
+            for first, count in block_runs(blocks, MAX_FETCH_BLOCKS):
+                await self._repair_run(copyset, chunk, first, count, wait_for_peers)
 
     async def _repair_run(self, copyset: Copyset, chunk: int, first: int, count: int, wait_for_peers: bool) -> None:
         await copyset.open_chunk(chunk)
