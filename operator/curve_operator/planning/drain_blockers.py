@@ -90,6 +90,6 @@ class DrainBlockers:
         ]
         removed = [disk for disk in self._disks.removed if disk.pool == pool_name]
         members: list[Slot | ExistingDaemon] = [*slots, *removed]
-        # The pool need not keep more nodes than its registered disks have now. All PVCs together count as one here.
-        nodes_now = len({each.node for each in members if self._registered.id_of(each.name)})
+        # The pool need not keep more nodes than its registered disks have now.
+        nodes_now = len({each.node or each.name for each in members if self._registered.id_of(each.name)})
         return find_shortage(pool, desired, remaining, nodes_now=nodes_now)
