@@ -61,7 +61,7 @@ def explain(
     found = [*derive_findings(state, before), *find_slowdowns(state, volume, rates, layers)]
     findings = _select_for_claim(found, volume.name)
     verdicts = _judge({each.code for each in findings}, latency=sum(layers.values()))
-    findings = _most_important_first(findings, verdicts)
+    findings = _sort_by_severity(findings, verdicts)
     links = _build_links(state, volume, findings, verdicts)
     return Explanation(
         claim=volume.name,
@@ -79,7 +79,7 @@ def _select_for_claim(findings: list[Finding], claim: str) -> list[Finding]:
     return merge(replace(each, claims=[claim]) for each in relevant)
 
 
-def _most_important_first(findings: list[Finding], verdicts: dict[str, str]) -> list[Finding]:
+def _sort_by_severity(findings: list[Finding], verdicts: dict[str, str]) -> list[Finding]:
     """Sort findings by their verdict, and then in the catalog's order."""
     # A high latency comes last, because it is only an observation, which any other finding may explain.
     return sorted(

@@ -99,7 +99,12 @@ class SegmentLayout:
         return sorted({*self._found, *self._held, *self._tables.segments_of(self._entry.id)})
 
     def _is_history_unchanged(self) -> bool:
-        """Return whether the backup knows all of the volume's rollbacks, and all snapshots from before the backup."""
+        """Return whether the backup still says correctly which segments are the volume's and which are only held.
+
+        Two things can make that wrong for an index that has no new segment: a rollback after the backup, which takes
+        all segments from the volume, and a snapshot that is older than the backup but missing from it, which may hold
+        any of them. `indices` must then return every index.
+        """
         entry = self._entry
         old = self._tables.entries.get(entry.id)
         # A rollback sets `pending_clone` when it starts, and `first_serial` when it completes.

@@ -43,7 +43,7 @@ class PageCache:
     def __init__(self) -> None:
         self.dirty: set[tuple[int, int]] = set()
         self.in_flight: set[tuple[int, int]] = set()
-        self.most_in_flight = 0
+        self.peak_in_flight = 0
         self.synced: list[int] = []
 
     def write(self, chunk: ChunkFile, block: int, count: int = 1) -> None:
@@ -55,7 +55,7 @@ class PageCache:
         pages = {(fd, at) for fd, at in self.dirty | self.in_flight if fd == descriptor and offset <= at < end}
         self.dirty -= pages
         self.in_flight |= pages
-        self.most_in_flight = max(self.most_in_flight, len(self.in_flight))
+        self.peak_in_flight = max(self.peak_in_flight, len(self.in_flight))
         if flags & 4:
             self.in_flight -= pages
         return 0
@@ -89,7 +89,7 @@ async def test_scattered_writes_reach_the_disk_in_limited_waves(
         for block in rng.sample(range(BLOCKS), writes):
             cache.write(chunk, block)
     await writeback.sync_files([chunk.flush() for chunk in chunks], InlineExecutor())
-    assert writeback.WAVE_BYTES / 2 <= cache.most_in_flight * BLOCK_SIZE <= writeback.WAVE_BYTES
+    assert writeback.WAVE_BYTES / 2 <= cache.peak_in_flight * BLOCK_SIZE <= writeback.WAVE_BYTES
     assert sorted(cache.synced) == sorted(chunk.fd for chunk in chunks)
 
 
@@ -97,7 +97,7 @@ async def test_a_large_write_reaches_the_disk_one_region_at_a_time(cache: PageCa
     chunk = new_chunk(tmp_path)
     cache.write(chunk, 7, 1000)
     await writeback.sync_files([chunk.flush()], InlineExecutor())
-    assert cache.most_in_flight * BLOCK_SIZE == REGION_SIZE and cache.synced == [chunk.fd]
+    assert cache.peak_in_flight * BLOCK_SIZE == REGION_SIZE and cache.synced == [chunk.fd]
 
 
 async def test_files_are_synced_concurrently(
