@@ -52,6 +52,7 @@ BENCHMARKS = {
         _PACKAGED,
         ("--baseline", "HEAD", "--systems", "baseline,curve", "--no-goals", "--rounds", "30", "--jobs", _COMPARED_JOBS),
     ),
+    "floor": Benchmark("bench.block.floor", "CPU time, beside minimal replicators in Python and C", _PACKAGED),
     "snapshots": Benchmark("bench.block.snapshots", "The cost of snapshots, clones and backups", _ALL),
     "space": Benchmark("bench.fs.space", "Compaction, garbage collection and small writes of files", _ALL),
     "stalls": Benchmark("bench.block.stalls", "I/O stalls when a daemon or a data process dies"),

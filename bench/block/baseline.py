@@ -224,7 +224,7 @@ def run_frontend(listener: socket.socket, leader: socket.socket, size: int) -> N
         client.close()
 
 
-def _pair() -> tuple[socket.socket, socket.socket]:
+def connect_pair() -> tuple[socket.socket, socket.socket]:
     """Return both ends of a loopback TCP connection, which stands in for a link between nodes."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         one = socket.create_connection(listener.getsockname())
@@ -246,9 +246,9 @@ def serve(directory: Path, size: int, *, synced: bool = True) -> Iterator[str]:
         listener.bind(place)
         stack.callback(os.unlink, place)
         listener.listen()
-        door = _pair()
-        first = _pair()
-        second = _pair()
+        door = connect_pair()
+        first = connect_pair()
+        second = connect_pair()
         for end in (*door, *first, *second):
             stack.enter_context(end)
         ends = {

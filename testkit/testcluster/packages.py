@@ -47,6 +47,7 @@ FOR_TESTS = {
     "xfsprogs": "mkfs.xfs, xfs_growfs",
     "fuse3": "fusermount3",
     "fio": "load and verification",
+    "libssl-dev": "headers for the C program of the floor benchmark",
     "postgresql": "crash tests of a database on the shared file system",
     "procps": "pgrep finds the processes of that database",
     "libnbd-bin": "nbdinfo and nbdcopy check the NBD server",
