@@ -3,6 +3,8 @@
 External payloads go to new chunk files, which are not in the page cache. Overwrites are synced later, and their blocks
 may or may not be cached. The write-ahead log (WAL) overwrites cached segments. To use direct I/O, it would have to copy
 each batch into an aligned buffer, or pad its records so that each payload starts on a page.
+
+The last line compares the duration of a direct write from scattered pages with that from a `BufferPool`'s huge pages.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import argparse
 import mmap
 import os
+import random
 import statistics
 import tempfile
 import time
@@ -20,6 +23,7 @@ from pathlib import Path
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE, FileHandle, write_buffered
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.wal.disk import RealDisk
+from curve_storage.system.buffers import BufferPool
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 OFFSETS = range(0, CHUNK_SIZE, MiB)
@@ -104,6 +108,32 @@ def write_log(directory: Path, data: memoryview, direct: bool) -> float:
     return taken
 
 
+def scattered_buffer() -> memoryview:
+    """Return a MiB whose pages are not adjacent in physical memory, as on a machine that has been running for long."""
+    pages = list(range(0, MiB, mmap.PAGESIZE))
+    random.shuffle(pages)
+    buffer = mmap.mmap(-1, MiB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    for offset in pages:
+        buffer[offset] = 1
+    return memoryview(buffer)
+
+
+def time_direct_writes(directory: Path, buffers: list[memoryview], rounds: int) -> list[float]:
+    """Return the median seconds that a direct write takes from each of the buffers."""
+    path = directory / "chunk"
+    path.touch()
+    handle = FileHandle(path, os.O_DIRECT)
+    os.posix_fallocate(handle.fd, 0, CHUNK_SIZE)
+    durations: list[list[float]] = [[] for _ in buffers]
+    for offset in list(OFFSETS) * rounds:
+        for buffer, found in zip(buffers, durations, strict=True):
+            started = time.perf_counter()
+            os.pwrite(handle.fd, buffer, offset)
+            found.append(time.perf_counter() - started)
+    path.unlink()
+    return [statistics.median(found) for found in durations]
+
+
 JOBS: dict[str, Callable[[Path, memoryview, bool], float]] = {
     "new chunk file": write_chunk,
     "overwrite, cached": partial(overwrite_chunk, is_cached=True),
@@ -118,13 +148,16 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=7)
     arguments = parser.parse_args()
-    data = memoryview(mmap.mmap(-1, MiB))
-    data[:] = os.urandom(MiB)
+    data = BufferPool().take(MiB)
+    scattered = scattered_buffer()
+    data[:] = scattered[:] = os.urandom(MiB)
     with tempfile.TemporaryDirectory(dir=arguments.dir) as name:
         for title, write in JOBS.items():
             rounds = [[write(Path(name), data, direct) for direct in (False, True)] for _ in range(arguments.rounds)]
             buffered, direct = (statistics.median(each) * 1000 / len(OFFSETS) for each in zip(*rounds, strict=True))
             print(f"{title}: {buffered:.2f} ms of CPU time per MiB buffered, {direct:.2f} direct")
+        slow, fast = time_direct_writes(Path(name), [scattered, data], arguments.rounds)
+        print(f"direct write of a MiB: {slow * 1000:.2f} ms from scattered pages, {fast * 1000:.2f} from a huge page")
 
 
 if __name__ == "__main__":

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import mmap
+import re
+from pathlib import Path
+
+import pytest
 
 from curve_storage.system import allocator
-from curve_storage.system.buffers import BufferPool
-from curve_storage.units import KiB, MiB
+from curve_storage.system.buffers import HUGE_PAGE_SIZE, BufferPool
+from curve_storage.units import MAX_OBJECT_SIZE, KiB, MiB
 
 
 def address(view: memoryview) -> int:
@@ -44,6 +48,39 @@ def test_buffer_pool_respects_its_size_limit() -> None:
     assert pool.held == MiB
     assert len(pool.take(10 * MiB)) == 10 * MiB
     assert pool.held == MiB
+
+
+def is_marked_for_huge_pages(where: int) -> bool:
+    """Return whether the address is mapped, and the kernel has been asked to use huge pages there."""
+    mappings = re.findall(r"(?ms)^(\w+)-(\w+) .*?^VmFlags:([^\n]*)", Path("/proc/self/smaps").read_text())
+    return any(int(start, 16) <= where < int(end, 16) and "hg" in flags.split() for start, end, flags in mappings)
+
+
+def test_two_buffers_share_a_huge_page_but_are_reused_separately() -> None:
+    pool = BufferPool(limit=3 * MiB)
+    first, second, third, fourth = (pool.take(MiB) for _ in range(4))
+    assert address(first) % HUGE_PAGE_SIZE == 0 and address(second) == address(first) + MiB
+    assert pool.held == 3 * MiB
+    for number, view in enumerate((first, second, third, fourth)):
+        view[:] = bytes([number]) * MiB
+    where = address(second)
+    del second
+    reused = pool.take(MiB)
+    assert address(reused) == where
+    reused[:] = b"x" * MiB
+    assert (first, third, fourth) == (bytes(MiB), b"\2" * MiB, b"\3" * MiB)
+
+
+@pytest.mark.skipif(not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="the kernel has no huge pages")
+@pytest.mark.parametrize("size", [MiB, 2 * MiB, MAX_OBJECT_SIZE])
+def test_large_buffers_are_in_huge_pages_until_nothing_references_them(size: int) -> None:
+    pool = BufferPool()
+    view = pool.take(size)
+    where = address(view)
+    pool.clear()
+    assert is_marked_for_huge_pages(where) and is_marked_for_huge_pages(where + size - 1)
+    del view
+    assert not is_marked_for_huge_pages(where)
 
 
 def test_regular_release_empties_a_full_pool_and_leaves_the_buffers_in_use_alone() -> None:

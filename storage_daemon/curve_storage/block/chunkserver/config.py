@@ -30,8 +30,8 @@ class ChunkFilesConfig(ConfigModel):
     )
     sparse: bool = Field(
         default=False,
-        description="Allocate disk space only when it is written. Writes are slower and can fill the disk, so use this "
-        "only for experiments",
+        description="Allocate disk space only when it is written, or for a whole chunk at its first large write. "
+        "Writes are slower and can fill the disk, so use this only for experiments",
     )
 
     @field_validator("size")

@@ -75,6 +75,9 @@ def test_hole_in_a_preallocated_file_gets_space_before_it_takes_a_payload(
         assert place(parts, copyset, 2) is None
     assert place(parts, copyset, 3) is not None
     assert file.stat().st_blocks * 512 >= LENGTH
+    # Another allocation would wait for that payload's direct write, on the event loop.
+    monkeypatch.setattr(os, "posix_fallocate", no_space)
+    assert place(parts, copyset, 4) is not None
 
 
 def test_payload_stays_in_the_log_while_the_file_system_is_nearly_full(

@@ -65,14 +65,16 @@ class ChunkPayloadWrite:
 
     def _ensure_space(self) -> None:
         """Raise OSError if `write` could run out of space, which is fatal because the log record lacks the payload."""
+        # A file has holes if `chunk_files.sparse` was ever set, or if it was copied.
+        has_holes = self.file.stat().st_blocks * 512 < FILE_SIZE
         # Even allocated blocks need free space if they are shared with a reflink copy or a file system's snapshot.
+        needed = FILE_SIZE if has_holes else len(self._data)
         fs = os.statvfs(self.file)
-        if fs.f_bavail * fs.f_frsize < len(self._data) + min(_MIN_FREE_BYTES, fs.f_blocks * fs.f_frsize // 200):
+        if fs.f_bavail * fs.f_frsize < needed + min(_MIN_FREE_BYTES, fs.f_blocks * fs.f_frsize // 200):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.file))
-        # A file has holes if `pool.sparse` was ever set, or if it was copied. Other files skip the allocation, because
-        # it would make the event loop wait for their direct writes in progress.
-        if self.file.stat().st_blocks * 512 < FILE_SIZE:
-            os.posix_fallocate(self._handle.fd, self._position, len(self._data))
+        # An allocation makes the event loop wait for the file's direct writes in progress, so do it only once.
+        if has_holes:
+            os.posix_fallocate(self._handle.fd, 0, FILE_SIZE)
 
     def write(self) -> None:
         try:
