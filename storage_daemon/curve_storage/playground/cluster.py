@@ -56,7 +56,7 @@ from curve_storage.units import GiB, format_size
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
 _OWN_NAME = re.compile(
-    r"client\.yaml|keyring\.json|config|demo|etcd|logs|objects|tls|volumehost|(chunk|meta)server[0-9]+"
+    r"client\.yaml|keyring\.json|config|demo|etcd|logs|objects|sockets|tls|volumehost|(chunk|meta)server[0-9]+"
 )
 """The names that a playground creates in its directory, apart from its state and lock files."""
 
@@ -112,6 +112,12 @@ class ProcessStatus:
     usage: ProcessUsage | None
     ports: dict[str, int]
     log: Path
+
+
+def _knows_node_sockets(environment: Mapping[str, str]) -> bool:
+    """Return False if the daemons run an earlier version from PYTHONPATH, which would reject `socket_directory`."""
+    packages = [Path(each, "curve_storage") for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
+    return all((each / "wire" / "node_sockets.py").exists() for each in packages if each.is_dir())
 
 
 class Playground:
@@ -310,6 +316,8 @@ class Playground:
         # While any daemon runs, the ports must stay: it occupies its own, and has read those of the others.
         choose_ports(settings, replace_taken=not running)
         state.save(self.directory, settings)
+        if settings.tls and _knows_node_sockets(self.environment):
+            layout.sockets.mkdir(mode=0o700, exist_ok=True)
         layout.write()
         # Stop the MDSs, so that they are restarted with the new `file_store` or `encryption_keys` setting.
         if adds_files or changes_keys:

@@ -207,8 +207,6 @@ class PlaygroundLayout:
         for part in ("logs", "config", "etcd"):
             (self.directory / part).mkdir(parents=True, exist_ok=True)
         (self.directory / "etcd").chmod(0o700)
-        if self.state.tls:
-            self.sockets.mkdir(mode=0o700, exist_ok=True)
         if not self.keyring.exists():
             Keyring.generate().save(self.keyring)
         for n in range(1, MDS_COUNT + 1):
@@ -292,7 +290,7 @@ class PlaygroundLayout:
         """Return the part of a process's configuration that gives it the node sockets, if it is on NODE."""
         # A socket would bypass the network between two namespaces.
         shares_network = self.state.place(name).namespace == self.state.place("volumehost").namespace
-        has_sockets = self.state.tls and self.node_of(name) == NODE and shares_network
+        has_sockets = self.sockets.is_dir() and self.node_of(name) == NODE and shares_network
         return {"socket_directory": str(self.sockets)} if has_sockets else {}
 
     def _chunkserver(self, n: int) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.telemetry.credentials import PATH, CredentialReport
 from curve_storage.units import GiB
+from curve_storage.wire.node_sockets import socket_path
 from tests.integration.playground.test_faults import STALL_TIMEOUT, UP_TIMEOUT, loaded
 
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(400)]
@@ -33,6 +34,9 @@ async def await_mode(playground: Playground, mode: TlsMode) -> list[int]:
 async def test_io_continues_while_the_mode_changes_in_both_directions(playground: Playground) -> None:
     async with loaded(playground, "/tls-mode") as (_cluster, _volume, checker):
         assert await await_mode(playground, TlsMode.ENCRYPT) == [0, 0, 0]
+        layout = playground.layout()
+        # Only one chunkserver is on the clients' node.
+        assert list(layout.sockets.iterdir()) == [socket_path(layout.sockets, layout.address("chunkserver3.data"))]
         await playground.up(PlaygroundOptions(tls=TlsMode.AUTHENTICATE_ONLY), timeout=UP_TIMEOUT)
         # Each has a connection from both of its peers.
         assert min(await await_mode(playground, TlsMode.AUTHENTICATE_ONLY)) >= 2
