@@ -54,7 +54,7 @@ HOT = {
     " pending_replies privileges readdir recent_listings replies xattr_ops",
     "fuse": "abi buffers dispatch old_kernels replies request session statistics",
     "model": "cluster_clock",
-    "objectstore": "direct_reader",
+    "objectstore": "direct_access direct_reader",
     "replica_server": "cluster_token",
     "replica_server.disk": "address_book",
     "telemetry": "latencies",

@@ -13,6 +13,7 @@ from curve_storage.errors import Fenced
 from curve_storage.fs.mount.summary import (
     DirectorySummary,
     DirectReadSummary,
+    DirectWriteSummary,
     DiskCacheSummary,
     MetadataCacheSummary,
     UnsentSummary,
@@ -67,6 +68,7 @@ _MOUNT_REPORT = Report(
     unsent=UnsentSummary(bytes=30, age=31.5),
     stores={"0": _STATISTICS},
     direct={"0": DirectReadSummary(bytes=32, fallbacks=33)},
+    direct_writes={"0": DirectWriteSummary(bytes=35, fallbacks=36)},
 )
 _EXCHANGES: list[tuple[Operation, msgspec.Struct]] = [
     (messages.Ping(), _VOLUME_REPORT),

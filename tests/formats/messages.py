@@ -39,7 +39,7 @@ from curve_storage.fs.metaserver.raft_snapshot import DATABASE, ReplicaSink, Rep
 from curve_storage.mds.state import records
 from curve_storage.snapshotclone.store.metadata_store import MetadataStore
 from curve_storage.units import MiB
-from curve_storage.wire import frame, messages, replica_reads, status, tickets, token
+from curve_storage.wire import frame, messages, replica_reads, status, tickets, token, write_tickets
 from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from tests.formats.clusters import MASTER_KEYS
@@ -219,6 +219,25 @@ class Credentials(Sample):
         assert keyring.load(directory / "master-keys") == self._MASTER_KEYS
 
 
+class WriteTickets(Sample):
+    """A write ticket, and the receipt for its write."""
+
+    covers = ("wire.write_tickets",)
+    _KEYRING = token.Keyring("k1", {"k1": b"a" * 32})
+    _MOUNT = token.TokenClaims("filesystem", 7, 3, "rw", 1e11)
+    _TICKET = write_tickets.WriteTicket(messages.ChunkMeta(1, 2, 3, 4, 5, 6, 7, 8, 9, 10), 11.5)
+    _RECEIPT = write_tickets.Receipt(_TICKET.write, 12, 13)
+
+    def write(self, directory: Path) -> None:
+        (directory / "ticket").write_bytes(write_tickets.sign_ticket(self._TICKET, self._KEYRING, self._MOUNT))
+        (directory / "receipt").write_bytes(write_tickets.sign_receipt(self._RECEIPT, self._KEYRING, self._MOUNT))
+
+    def check(self, directory: Path) -> None:
+        ticket, receipt = (directory / "ticket").read_bytes(), (directory / "receipt").read_bytes()
+        assert write_tickets.verify_ticket(ticket, self._KEYRING, self._MOUNT) == self._TICKET
+        assert write_tickets.verify_receipt(receipt, self._KEYRING, self._MOUNT) == self._RECEIPT
+
+
 class MetadataBackups(Sample):
     """A plain and an encrypted backup of a real etcd."""
 
@@ -339,6 +358,6 @@ class ReplicaReads(Sample):
 
 
 SAMPLES = (
-    Frames(), ChunkserverCommands(), RaftSnapshots(), Credentials(), ReplicaReads(), MetadataBackups(),
+    Frames(), ChunkserverCommands(), RaftSnapshots(), Credentials(), WriteTickets(), ReplicaReads(), MetadataBackups(),
     KubernetesNames(), SupportBundle(),
 )  # fmt: skip

@@ -83,8 +83,8 @@ AREAS = {
     "docs": Area(unit="docs"),
     "fs": Area(
         unit="fs fuse",
-        simulation="csi_snapshots direct_reads directory_backups encrypted_files files_simulation object_servers "
-        "partitions_simulation",
+        simulation="csi_snapshots direct_reads direct_writes directory_backups encrypted_files files_simulation "
+        "object_servers partitions_simulation",
         integration="fs fuse",
         needs_all_tools=True,
     ),

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from curve_storage.errors import Fenced
 from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
 
 ZEROS = bytes(BLOCK_SIZE)
@@ -62,6 +63,15 @@ class MemoryBlocks:
 
     def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
         return []
+
+    def delegate_writes(self, ranges: list[tuple[int, int]]) -> list[tuple[str, ChunkMeta]]:
+        return []
+
+    def confirm_delegated(self, write: ChunkMeta) -> None:
+        raise AssertionError("no write was delegated")
+
+    async def revoke_delegated(self, write: ChunkMeta) -> None:
+        raise AssertionError("no write was delegated")
 
     async def _change(self, kind: str, offset: int, data: bytes | memoryview) -> None:
         blocks = {

@@ -25,14 +25,17 @@ The same holds for a lack of space. After any other error, the write may still b
 
 
 class RetryNumbering:
-    """Chooses the sequence number for each retry of one write, so that the write is applied at most once."""
+    """Chooses the sequence number for each retry of one write, so that the write is applied at most once.
+
+    With `may_be_applied`, a request with this number has been sent before, so the number never changes.
+    """
 
     __slots__ = ("_first", "_may_be_applied", "_seq", "_sequence")
 
-    def __init__(self, sequence: SequenceAllocator, seq: int) -> None:
+    def __init__(self, sequence: SequenceAllocator, seq: int, may_be_applied: bool = False) -> None:
         self._sequence = sequence
         self._first = self._seq = seq
-        self._may_be_applied = False
+        self._may_be_applied = may_be_applied
 
     def next_after(self, error: CurveError) -> int:
         """Record that an attempt at a write failed with `error`, and return the sequence number for its retry.

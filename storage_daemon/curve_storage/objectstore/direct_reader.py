@@ -19,11 +19,12 @@ from typing import Final
 
 from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
+from curve_storage.errors import CurveError
+from curve_storage.objectstore.direct_access import ChunkserverConnections, Connection, FailurePause
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.objectstore.protocol import ObjectPart
 from curve_storage.telemetry import logs
-from curve_storage.wire.channel import Channel, ChannelPool, Reply
+from curve_storage.wire.channel import ChannelPool, Reply
 from curve_storage.wire.connection import SHARED_POOL
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.tickets import LIFETIME, MARGIN_CHECKSUMS, READ
@@ -31,22 +32,16 @@ from curve_storage.wire.tickets import LIFETIME, MARGIN_CHECKSUMS, READ
 TIMEOUT: Final = 2.0
 """Seconds to wait for a chunkserver's reply."""
 _CONNECT_WAIT: Final = 0.1
-"""Seconds for which reads wait for a new connection. The attempt to connect continues without them."""
-_RECONNECT_INTERVAL: Final = 10.0
-"""Seconds between attempts to connect to a chunkserver that did not answer."""
+"""Seconds for which reads wait for a new connection."""
 _TICKET_SECONDS: Final = 0.8 * LIFETIME
 """Seconds for which a ticket is used. The margin allows for differences between the servers' clocks."""
 _NO_TICKET_SECONDS: Final = 1.0
 """Seconds after which tickets are requested again for an object that got none."""
 _MAX_OBJECTS: Final = 8192
 """The maximum number of objects whose tickets are kept."""
-_IDLE_SECONDS: Final = 30.0
-"""Seconds after which an unused connection may be closed. A chunkserver cannot keep one for every mount."""
-_TOLERATED_FAILURES: Final = 3
-"""The consecutive failures after which direct reads are paused. The pause doubles with each further one."""
-_MIN_PAUSE: Final = 0.05
+_SWEEP_INTERVAL: Final = 30.0
 _MAX_PAUSE: Final = 10.0
-_PING: Final = int(MessageType.PING)
+"""The longest time in seconds for which repeated failures suspend direct reads."""
 _TICKET_READ: Final = int(MessageType.TICKET_READ)
 
 _log: Final = logs.get("direct")
@@ -113,26 +108,6 @@ class _ReadPlan:
         return DirectData(self.start, data, checksum_before=0, checksum_after=0)
 
 
-class _Connection:
-    """The channel to one chunkserver. Reads use it once `probe` has returned True.
-
-    Attributes:
-        probe: A ping, which shows whether the chunkserver can be reached from this node.
-        wait_until: The time until which reads wait for the probe, instead of going to the object server.
-        retry_at: The earliest time for a new probe, if this one or a read has failed.
-        has_failed: A read has got no answer.
-        was_used: A read has asked for it since the last sweep. Otherwise the next sweep closes it.
-    """
-
-    def __init__(self, channel: Channel, probe: asyncio.Task[bool], wait_until: float) -> None:
-        self.channel = channel
-        self.probe = probe
-        self.wait_until = wait_until
-        self.retry_at = wait_until + _RECONNECT_INTERVAL
-        self.has_failed = False
-        self.was_used = True
-
-
 class DirectReader:
     """Reads the objects of one store from the chunkservers. It does not verify the data.
 
@@ -149,38 +124,30 @@ class DirectReader:
     def __init__(self, store: ObjectServerClient, channels: ChannelPool) -> None:
         self.read_bytes = self.fallbacks = 0
         self._store = store
-        self._channels = channels
         self._loop = asyncio.get_running_loop()
         self._tickets: OrderedDict[str, tuple[float, list[ObjectPart]]] = OrderedDict()
         """The expiry time and the parts of each object, with the oldest first."""
         self._requests: dict[str, asyncio.Task[None]] = {}
         """The requests for tickets that are in progress, by the first name in each."""
-        self._connections: dict[str, _Connection] = {}
-        self._failures = 0
-        self._paused_until = 0.0
+        self._connections = ChunkserverConnections(channels, _CONNECT_WAIT)
+        self._pause = FailurePause(_MAX_PAUSE)
         self._tasks = TaskSet()
         self._is_sweeping = False
 
     @property
     def is_paused(self) -> bool:
         """Whether direct reads from the chunkservers are suspended because too many have failed."""
-        return self._failures > _TOLERATED_FAILURES and self._loop.time() < self._paused_until
+        return self._pause.is_active
 
     def record_success(self, size: int) -> None:
         """Record a successful direct read of `size` bytes. Direct reads resume if failures had suspended them."""
-        self._failures = 0
+        self._pause.record_success()
         self.read_bytes += size
 
     def record_failure(self) -> None:
         """Count a read that is left to the object server. Repeated failures pause direct reads."""
         self.fallbacks += 1
-        # Failures during a pause do not extend it.
-        if self.is_paused:
-            return
-        self._failures += 1
-        if self._failures > _TOLERATED_FAILURES:
-            doublings = min(self._failures - _TOLERATED_FAILURES - 1, 16)
-            self._paused_until = self._loop.time() + min(_MAX_PAUSE, _MIN_PAUSE * 2.0**doublings)
+        self._pause.record_failure()
 
     def needs_tickets(self, name: str) -> bool:
         """Return whether `request_tickets` must be called before this object is read."""
@@ -229,14 +196,9 @@ class DirectReader:
             return None
         _, parts = known
         plan = _ReadPlan(parts, start, end, before, after)
-        connections: list[_Connection] = []
-        for address in plan.addresses:
-            connection = self._connection(address)
-            if not connection.probe.done() and (wait := connection.wait_until - self._loop.time()) > 0:
-                await asyncio.wait([connection.probe], timeout=wait)
-            if connection.has_failed or not _has_answered(connection):
-                return None
-            connections.append(connection)
+        connections = await self._connections.connect(plan.addresses)
+        if connections is None:
+            return None
         replies = await self._send(connections, plan.metas)
         if replies is not None and sum([len(reply.payload) for reply in replies]) == plan.end - plan.start:
             return plan.join(replies)
@@ -245,7 +207,7 @@ class DirectReader:
             self.drop_tickets(name)
         return None
 
-    async def _send(self, connections: list[_Connection], metas: list[bytes]) -> list[Reply] | None:
+    async def _send(self, connections: list[Connection], metas: list[bytes]) -> list[Reply] | None:
         """Send one read over each connection, and return the replies, or None if any of them fails."""
         futures: list[asyncio.Future[Reply]] = []
         for number, connection in enumerate(connections):
@@ -257,72 +219,28 @@ class DirectReader:
                 replies.append(await future)
         except CurveError as error:
             # The replies are awaited in order, so the first one that is missing has failed.
-            connection = connections[len(replies)]
-            # Errors that the chunkserver has sent do not name its address.
-            if isinstance(error, (DeadlineExceeded, Unavailable)) and error.where == connection.channel.address:
-                connection.has_failed = True
-                connection.retry_at = self._loop.time() + _RECONNECT_INTERVAL
+            connections[len(replies)].record_error(error)
             return None
         finally:
             for future in futures[len(replies) :]:
                 future.cancel()
         return replies
 
-    def _connection(self, address: str) -> _Connection:
-        """Return the connection to a chunkserver, and start to establish it if that is due."""
-        connection = self._connections.get(address)
-        if connection is not None:
-            connection.was_used = True
-            is_working = not connection.has_failed and _has_answered(connection)
-            if is_working or self._loop.time() < connection.retry_at:
-                return connection
-        # Reads do not wait for a chunkserver that has failed before.
-        wait_until = self._loop.time() + (_CONNECT_WAIT if connection is None else 0.0)
-        channel = self._channels.channel(address)
-        probe = self._tasks.spawn(self._probe(channel, is_first=connection is None))
-        connection = self._connections[address] = _Connection(channel, probe, wait_until)
-        return connection
-
-    async def _probe(self, channel: Channel, is_first: bool) -> bool:
-        try:
-            await channel.call(_PING, b"", timeout=TIMEOUT)
-            return True
-        except CurveError as error:
-            if is_first:
-                _log.warning(
-                    "cannot reach a chunkserver; reading its data through the object server",
-                    address=channel.address,
-                    error=str(error),
-                )
-        # The connection may have broken silently, so the next attempt needs a new one.
-        await self._channels.drop(channel.address, channel)
-        return False
-
     async def _sweep(self) -> None:
-        """Drop expired tickets and close idle connections, until none are left."""
+        """Drop expired tickets, until none are left."""
         await repeat(
-            "read tickets", self._sweep_once, interval=_IDLE_SECONDS, pause_first=True, until=self._is_unused, log=_log
-        )
+            "read tickets", self._drop_expired, interval=_SWEEP_INTERVAL, pause_first=True, until=self._is_unused,
+            log=_log,
+        )  # fmt: skip
         self._is_sweeping = False
 
     def _is_unused(self) -> bool:
-        return not (self._tickets or self._connections)
+        return not self._tickets
 
-    async def _sweep_once(self) -> None:
+    async def _drop_expired(self) -> None:
         for name in [name for name in self._tickets if self.needs_tickets(name)]:
             del self._tickets[name]
-        for address, connection in list(self._connections.items()):
-            if connection.was_used:
-                connection.was_used = False
-            elif self._connections.get(address) is connection:
-                del self._connections[address]
-                await self._channels.drop(address)
 
     async def close(self) -> None:
         await self._tasks.cancel_and_wait()
-        await self._channels.close()
-
-
-def _has_answered(connection: _Connection) -> bool:
-    probe = connection.probe
-    return probe.done() and not probe.cancelled() and probe.result()
+        await self._connections.close()

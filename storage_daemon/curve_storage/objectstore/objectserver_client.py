@@ -32,7 +32,7 @@ from curve_storage.errors import (
 from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import StoreSpace, copy_if_small
-from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectPart, ObjectRequest, encode
+from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectPart, ObjectRequest, UploadCommit, encode
 from curve_storage.wire.channel import Channel, ChannelPool
 
 TIMEOUT = 10.0
@@ -114,6 +114,16 @@ class ObjectServerClient:
         Raises Unavailable if the server issues no tickets.
         """
         return protocol.decode_parts(await self._call(protocol.TICKETS, ObjectRequest(self._filesystem), encode(names)))
+
+    async def begin_upload(self, name: str, size: int) -> list[ObjectPart]:
+        """Return the addresses and tickets for writing an object directly, or none if it must be sent with `put`."""
+        object_request = ObjectRequest(self._filesystem, name, length=size)
+        return protocol.decode_upload_parts(await self._call(protocol.BEGIN_UPLOAD, object_request))
+
+    async def commit_upload(self, name: str, receipts: list[bytes], rest: bytes, checksum: int) -> None:
+        """Store an object that was written directly, except for `rest`. `checksum` is the CRC32C of all its data."""
+        object_request = ObjectRequest(self._filesystem, name, checksum=checksum)
+        await self._call(protocol.COMMIT_UPLOAD, object_request, encode(UploadCommit(receipts, rest)))
 
     async def delete(self, names: list[str]) -> None:
         for first in range(0, len(names), MAX_DELETE_NAMES):

@@ -10,7 +10,7 @@ from msgspec import Meta
 from curve_storage.errors import InvalidArgument, NotLeader
 from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.objectstore.api import StoreSpace
-from curve_storage.units import MAX_OBJECT_SIZE
+from curve_storage.units import MAX_OBJECT_SIZE, KiB
 from curve_storage.wire import frame
 
 PUT: Final = 80
@@ -45,6 +45,14 @@ TICKETS: Final = 91
 The reply's payload has a list of `ObjectPart` for each name. It is empty if the object is missing or must be read with
 GET. Only the active server of a volume implements this request.
 """
+BEGIN_UPLOAD: Final = 92
+"""Ask for tickets with which an object of `ObjectRequest.length` bytes can be written to the chunkservers.
+
+The reply's payload is a list of `ObjectPart`. It is empty if the object must be sent with PUT. A PUT or another
+BEGIN_UPLOAD for the same name ends the upload.
+"""
+COMMIT_UPLOAD: Final = 93
+"""Store an object whose parts have all been written to the chunkservers. The payload is an `UploadCommit`."""
 
 MAX_DELETE_NAMES: Final = 1000
 """The maximum number of names in one DELETE request."""
@@ -53,6 +61,8 @@ MAX_TICKET_NAMES: Final = 16
 
 for _kind in (PUT, GET, DELETE, LIST, PROBE, SPACE, TICKETS):
     frame.declare(_kind, payload=MAX_OBJECT_SIZE)
+for _kind in (BEGIN_UPLOAD, COMMIT_UPLOAD):
+    frame.declare(_kind, payload=64 * KiB)
 for _kind in (PREPARE, CLEAR, RELIEVE, PING, SUPERSEDED):
     frame.declare(_kind)
 
@@ -61,7 +71,7 @@ class ObjectRequest(msgspec.Struct, array_like=True):
     """The metadata of a client request. It is encoded by position, so new fields go last and need a default.
 
     Attributes:
-        checksum: The CRC-32C of a PUT's payload.
+        checksum: The CRC-32C of the object's data, in a PUT or a COMMIT_UPLOAD.
         holder: The active server, if the request is sent to its address after a NotLeader redirect.
         suspect_holder: Whether the client suspects that the active server has failed, because the last request got no
             reply or the named server did not serve it.
@@ -79,11 +89,18 @@ class ObjectRequest(msgspec.Struct, array_like=True):
 
 
 class ObjectPart(msgspec.Struct, array_like=True):
-    """The next `length` bytes of an object, which the chunkserver at `address` returns for `ticket`."""
+    """The next `length` bytes of an object, which the chunkserver at `address` returns or accepts for `ticket`."""
 
     address: str
     length: int
     ticket: bytes
+
+
+class UploadCommit(msgspec.Struct, array_like=True):
+    """The chunkservers' receipts for the parts of an upload, in order, and the data that follows the last part."""
+
+    receipts: Annotated[list[bytes], Meta(min_length=1)]
+    rest: bytes
 
 
 def get_redirect_target(error: NotLeader) -> ObjectServerHolder | None:
@@ -104,6 +121,8 @@ decode_request: Final = msgspec.msgpack.Decoder(ObjectRequest).decode
 decode_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MAX_DELETE_NAMES)]).decode
 decode_ticket_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MAX_TICKET_NAMES)]).decode
 decode_parts: Final = msgspec.msgpack.Decoder(list[list[ObjectPart]]).decode
+decode_upload_parts: Final = msgspec.msgpack.Decoder(list[ObjectPart]).decode
+decode_commit: Final = msgspec.msgpack.Decoder(UploadCommit).decode
 decode_offsets: Final = msgspec.msgpack.Decoder(list[int]).decode
 decode_listing: Final = msgspec.msgpack.Decoder(list[tuple[str, int]]).decode
 decode_space: Final = msgspec.msgpack.Decoder(StoreSpace).decode

@@ -91,6 +91,12 @@ _DIRECT_BYTES = scraped.counter(
 _DIRECT_FALLBACKS = scraped.counter(
     "curve_fs_direct_read_fallbacks", "Reads of large slices that had to go through the object server", _STORE
 )
+_DIRECT_WRITE_BYTES = scraped.counter(
+    "curve_fs_direct_write_bytes", "Bytes of a store that a mount has written directly to the chunkservers", _STORE
+)
+_DIRECT_WRITE_FALLBACKS = scraped.counter(
+    "curve_fs_direct_write_fallbacks", "Large objects that had to be written through the object server", _STORE
+)
 
 _CLAIM = (*_MOUNT, "directory", *claims.METRIC_LABELS, "operation")
 _CLAIM_SECONDS = scraped.histogram(
@@ -206,5 +212,8 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
     for store_id, direct in report.direct.items():
         yield _DIRECT_BYTES.sample(direct.bytes, *labels, store_id)
         yield _DIRECT_FALLBACKS.sample(direct.fallbacks, *labels, store_id)
+    for store_id, writes in report.direct_writes.items():
+        yield _DIRECT_WRITE_BYTES.sample(writes.bytes, *labels, store_id)
+        yield _DIRECT_WRITE_FALLBACKS.sample(writes.fallbacks, *labels, store_id)
     for name, directory in report.directories.items():
         yield from _sample_requests(_CLAIM_SECONDS, _CLAIM_BYTES, directory, *labels, name, *directory.claim)

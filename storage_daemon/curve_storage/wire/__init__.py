@@ -9,7 +9,7 @@ parameters, and a payload.
 - `connection` and `buffers`: framing and buffer management, which both ends share.
 - `channel`: the client side. It reconnects, but leaves retries to its caller.
 - `server`, `authentication`, `reply_limits` and `metrics`: the server side, with authorization and admission control.
-- `token`, `tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
+- `token`, `tickets`, `write_tickets` and `tls`: capability tokens, tickets for single ranges, and TLS contexts.
 - `tls_transport`: TLS connections.
 - `cleartext`: connections that continue unencrypted after their TLS handshake.
 - `node_sockets`: Unix sockets for such connections within a node.

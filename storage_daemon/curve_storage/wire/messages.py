@@ -52,6 +52,8 @@ class MessageType(IntEnum):
     UNRESTORED = 26
     # See `wire.tickets`. The reply's payload is the data.
     TICKET_READ = 27
+    # See `wire.write_tickets`. The payload is the data, and the reply's meta is the receipt.
+    TICKET_WRITE = 28
     # See `wire.replica_reads`. The payload of the reply to a REPLICA_READ is as for CHUNK_READV.
     READ_INDEX = 30
     REPLICA_READ = 31
@@ -115,6 +117,7 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.CHUNK_FILL: MiB,
     MessageType.UNRESTORED: MiB,
     MessageType.TICKET_READ: MAX_OBJECT_SIZE,
+    MessageType.TICKET_WRITE: 4 * MiB,
     MessageType.RAFT_BATCH: 64 * MiB,
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,

@@ -40,9 +40,9 @@ MARGIN_CHECKSUMS: Final = Struct("<II")
 """The parameters of the reply: the CRC32C of each margin. Both are 0 if the chunkserver does not know them."""
 _FIELDS: Final = Struct("<QQQQIQIId")
 _READER: Final = Struct("<QQ")
-_MAC_START: Final[int] = _FIELDS.size
+_FIELDS_SIZE: Final[int] = _FIELDS.size
 _MAC_SIZE: Final = 16
-_MAC_END: Final = _MAC_START + _MAC_SIZE
+_PURPOSE: Final = b"ticket"
 
 
 class Ticket:
@@ -82,10 +82,7 @@ def sign(ticket: Ticket, keyring: Keyring | None, reader: TokenClaims | None) ->
         ticket.group, ticket.chunk, ticket.volume, ticket.epoch, ticket.generation, ticket.next_seq, ticket.offset,
         ticket.length, ticket.expires,
     )  # fmt: skip
-    if keyring is None or reader is None:
-        return fields
-    keyring.refresh()
-    return fields + _mac(keyring.keys[keyring.active], fields, reader) + keyring.active.encode()
+    return add_signature(_PURPOSE, fields, keyring, reader)
 
 
 def verify(encoded: bytes, keyring: Keyring | None, reader: TokenClaims | None) -> Ticket:
@@ -97,21 +94,43 @@ def verify(encoded: bytes, keyring: Keyring | None, reader: TokenClaims | None) 
         PermissionDenied: The ticket is forged, was issued to another client, or is signed with an unknown key.
         struct.error: The ticket is too short.
     """
-    fields = encoded[:_MAC_START]
-    if keyring is not None:
-        key = keyring.key(encoded[_MAC_END:].decode(errors="replace"))
-        mac = encoded[_MAC_START:_MAC_END]
-        if key is None or reader is None or not hmac.compare_digest(_mac(key, fields, reader), mac):
-            raise PermissionDenied(
-                "read refused: the ticket is not signed for this client with a key of the keyring",
-                todo="Ask the object server for a new ticket",
-            )
-    group, chunk, volume, epoch, generation, next_seq, offset, length, expires = _FIELDS.unpack(fields)
+    if not is_signed(_PURPOSE, encoded, _FIELDS_SIZE, keyring, reader):
+        raise PermissionDenied(
+            "read refused: the ticket is not signed for this client with a key of the keyring",
+            todo="Ask the object server for a new ticket",
+        )
+    group, chunk, volume, epoch, generation, next_seq, offset, length, expires = _FIELDS.unpack_from(encoded)
     return Ticket(group, chunk, volume, epoch, generation, next_seq, offset, length, expires)
 
 
-def _mac(key: bytes, fields: bytes, reader: TokenClaims) -> bytes:
+def is_current(expires: float, now: float) -> bool:
+    """Return whether a ticket has not expired, and does not last for longer than a ticket may."""
+    return 0 < expires - now <= MAX_REMAINING_SECONDS
+
+
+def add_signature(purpose: bytes, fields: bytes, keyring: Keyring | None, client: TokenClaims | None) -> bytes:
+    """Append the HMAC and the key ID that bind `fields` to the client with this token, if the cluster has tokens.
+
+    `purpose` keeps a signature from being valid for another kind of record. No purpose may begin with another one, and
+    no token's body begins with a letter.
+    """
+    if keyring is None or client is None:
+        return fields
+    keyring.refresh()
+    return fields + _mac(keyring.keys[keyring.active], purpose + fields, client) + keyring.active.encode()
+
+
+def is_signed(purpose: bytes, encoded: bytes, size: int, keyring: Keyring | None, client: TokenClaims | None) -> bool:
+    """Return whether `add_signature` has produced `encoded` for this purpose and client, from `size` bytes."""
+    if keyring is None:
+        return True
+    key = keyring.key(encoded[size + _MAC_SIZE :].decode(errors="replace"))
+    if key is None or client is None:
+        return False
+    return hmac.compare_digest(_mac(key, purpose + encoded[:size], client), encoded[size : size + _MAC_SIZE])
+
+
+def _mac(key: bytes, fields: bytes, client: TokenClaims) -> bytes:
     # A token's `kind` and `number` are its scope. A mount's token has its session ID in `epoch`.
-    # No token's body begins with this prefix, so a signature cannot be valid for both.
-    signed = b"ticket" + fields + _READER.pack(reader.number, reader.epoch) + reader.kind.encode()
+    signed = fields + _READER.pack(client.number, client.epoch) + client.kind.encode()
     return hmac.digest(key, signed, "sha256")[:_MAC_SIZE]

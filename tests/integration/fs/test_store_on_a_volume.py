@@ -182,7 +182,7 @@ def test_workload_is_unaffected_by_object_server_restarts_and_failover(
     files.curve("fs", "delete", "on-volume", "--yes")
 
 
-def test_large_file_is_read_directly_and_not_cached(files: FsPlayground, servers: Servers) -> None:
+def test_large_file_is_written_and_read_directly_and_not_cached(files: FsPlayground, servers: Servers) -> None:
     data = random.Random(0).randbytes(20 * MiB + 123)
 
     def metric(name: str) -> float:
@@ -190,6 +190,7 @@ def test_large_file_is_read_directly_and_not_cached(files: FsPlayground, servers
 
     with files.made("direct", f"curve://{servers.service.address}") as mounted:
         (mounted.one / "file").write_bytes(data)
+        until(lambda: metric("curve_fs_direct_write_bytes_total") > 0)
         for _ in range(2):
             before = metric("curve_fs_direct_read_bytes_total")
 

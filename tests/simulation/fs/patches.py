@@ -35,11 +35,13 @@ from curve_storage.fs.metaserver import (
 from curve_storage.fs.mount import mount  # noqa: F401
 from curve_storage.fs.protocol.requests import read_leases as read_requests
 from curve_storage.fuse import threads
+from curve_storage.objectstore import direct_writer
 from curve_storage.system import headroom
+from curve_storage.units import BLOCK_SIZE
 from tests.simulation.fs import database
 from tests.simulation.fs.history import Call
 from tests.simulation.fs.object_servers import patch_servers
-from tests.simulation.fs.store import RecordedRemoteStore
+from tests.simulation.fs.store import RecordedDirectWriter, RecordedRemoteStore
 from tests.simulation.fs.workers import patch_maintenance
 from tests.simulation.runtime.disk import MOUNTS, PAGE, Directory, File, SimPath, close
 from tests.simulation.runtime.loop import RUNNING, OneThread
@@ -214,9 +216,11 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(disk_cache, "ThreadPoolExecutor", OneThread)
         patch.setattr(access_grant, "open_store", lambda location, *_: world.open_store(location))
         patch.setattr(access_grant, "ObjectServerClient", RecordedRemoteStore)
+        patch.setattr(access_grant, "DirectWriter", RecordedDirectWriter)
         patch.setattr(RecordedRemoteStore, "_record", world.store, raising=False)
         # The simulated files are small.
         patch.setattr(slice_ranges, "MIN_DIRECT_LENGTH", 0)
+        patch.setattr(direct_writer, "MIN_DIRECT_SIZE", BLOCK_SIZE)
         patch_servers(patch)
         patch_maintenance(patch, world)
         _override(patch, world.lease_settings, acquisition, client, entry_fetching, lease, lease_policy, lease_table)

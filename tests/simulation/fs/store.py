@@ -8,6 +8,7 @@ from typing import Any
 
 from curve_storage.errors import CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import StoreSpace
+from curve_storage.objectstore.direct_writer import DirectWriter
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.objectstore.protocol import ObjectPart
 from tests.simulation.runtime.loop import RUNNING
@@ -152,3 +153,16 @@ class RecordedRemoteStore(ObjectServerClient):
             self._record.on_delete(name)
             self._record.objects.pop(name, None)
         await super().delete(names)
+
+
+class RecordedDirectWriter(DirectWriter):
+    """Records the objects that bypass `RecordedRemoteStore.put`."""
+
+    async def put(self, name: str, data: bytes | memoryview) -> bool:
+        data = bytes(data)
+        is_stored = await super().put(name, data)
+        if is_stored:
+            record = RecordedRemoteStore._record
+            record.objects[name] = data
+            record.world.counts["objects written directly"] += 1
+        return is_stored

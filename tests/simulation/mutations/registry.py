@@ -95,9 +95,11 @@ def all_mutations() -> list[Mutation]:
         shared_volumes,
         snapshot_operations,
         storage,
+        write_tickets,
     )
     from tests.simulation.mutations import files as mutations_of_files
 
     assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore and nearest_reads
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations and external_payloads
+    assert write_tickets
     return MUTATIONS

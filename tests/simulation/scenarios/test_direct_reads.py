@@ -409,7 +409,7 @@ async def faults(scenario: Scenario) -> None:
     await asyncio.sleep(0.1)
     await mount.wait_for_direct_reads()
     await asyncio.sleep(100)
-    assert not mount.reader._tickets and not mount.reader._channels._channels
+    assert not mount.reader._tickets and not mount.reader._connections._channels._channels
 
 
 def test_mount_that_cannot_reach_a_chunkserver_reads_through_the_object_server_without_delay() -> None:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from crc32c import crc32c
 
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.client.volume import BlockVolume
@@ -22,9 +23,11 @@ from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
 from curve_storage.wire.replica_reads import LEASE_EXPIRY_SECONDS, REPLICA_READ_PREFIX, STAMP
+from curve_storage.wire.token import Keyring, TokenClaims
+from curve_storage.wire.write_tickets import CHECKSUMS, WriteTicket, sign_ticket
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.administrator import Administrator, run_scenario
-from tests.simulation.cluster.world import MDS, StorageMachine
+from tests.simulation.cluster.world import KEYRING, MDS, StorageMachine
 
 LARGE = 64 * KiB
 
@@ -130,6 +133,22 @@ async def test_writes_and_discards_are_read_back_although_the_near_replica_lags(
     assert await read(device, BLOCK_SIZE) == "\0"
     await device.write(2 * BLOCK_SIZE, block("c"))
     assert await read(device, 2 * BLOCK_SIZE, LARGE) == "c"
+
+
+@on_site
+async def test_write_with_a_ticket_is_read_back_although_the_near_replica_lags(site: Site) -> None:
+    device = await site.open()
+    await site.pause_applying(site.near)
+    ((address, write),) = device.delegate_writes([(0, BLOCK_SIZE)])
+    keyring = Keyring.load(KEYRING)
+    expires = site.cluster.clock.wall() + 30
+    token = keyring.sign("filesystem:1", epoch=1, rights="rw", expires=expires)
+    ticket = sign_ticket(WriteTicket(write, expires), keyring, TokenClaims("filesystem", 1, 1, "rw", expires))
+    meta = CHECKSUMS.pack(0, crc32c(block("b"))) + ticket
+    channel = site.cluster.channels(lambda: token).channel(address)
+    await channel.call(MessageType.TICKET_WRITE, meta, block("b"), timeout=5)
+    device.confirm_delegated(write)
+    assert await read(device) == "b"
 
 
 @on_site
@@ -463,6 +482,7 @@ def test_faulty_near_replica_delays_few_reads_and_is_used_again_afterwards(fault
 
 CHECKS = {
     "lagging": test_writes_and_discards_are_read_back_although_the_near_replica_lags,
+    "write ticket": test_write_with_a_ticket_is_read_back_although_the_near_replica_lags,
     "late write": test_late_write_of_a_crashed_process_does_not_disappear_once_it_was_read,
     "new segment": test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros,
     "slow leader": test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned,

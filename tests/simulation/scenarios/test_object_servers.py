@@ -17,7 +17,7 @@ from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, GiB
 from tests.simulation.fs import simulation
 from tests.simulation.fs.object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, Scenario, retry, run
-from tests.simulation.scenarios import test_direct_reads
+from tests.simulation.scenarios import test_direct_reads, test_direct_writes
 
 MAX_WAIT = 15.0
 CUTS = {
@@ -235,6 +235,7 @@ def test_acknowledged_objects_survive_random_faults(seed: int) -> None:
 def test_mounts_keep_their_data_on_real_object_servers(seed: int) -> None:
     life = simulation.run(seed, focus=simulation.OBJECT_SERVERS)
     assert life.world.counts["objects on object servers"] and life.world.counts["objects with tickets"]
+    assert life.world.counts["objects written directly"]
 
 
 async def crashes_after_puts(scenario: Scenario) -> None:
@@ -258,5 +259,5 @@ def test_acknowledged_puts_survive_an_immediate_crash() -> None:
 def check(focus: str) -> None:
     """Run the scenario that must detect a mutation with this focus."""
     scenarios = {"both cut off": both_cut_off, "damaged index": damaged_index, "crashes": crashes_after_puts}
-    scenarios |= test_direct_reads.SCENARIOS
+    scenarios |= test_direct_reads.SCENARIOS | test_direct_writes.SCENARIOS
     run(scenarios.get(focus) or partial(lasting_fault, focus))

@@ -8,7 +8,13 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry
 
 from curve_storage.clock import SystemClock
-from curve_storage.fs.mount.summary import DirectorySummary, DirectReadSummary, DiskCacheSummary, UnsentSummary
+from curve_storage.fs.mount.summary import (
+    DirectorySummary,
+    DirectReadSummary,
+    DirectWriteSummary,
+    DiskCacheSummary,
+    UnsentSummary,
+)
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.fuse.summary import SessionSummary
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -47,6 +53,7 @@ async def test_report_of_a_mount_becomes_metrics(tmp_path: Path) -> None:
         directories={"data": DirectorySummary.of(statistics)},
         stores={"0": SessionSummary.of(statistics)},
         direct={"0": DirectReadSummary(bytes=20)},
+        direct_writes={"0": DirectWriteSummary(bytes=25)},
         cache=DiskCacheSummary(used=30),
         unsent=UnsentSummary(bytes=40),
     )
@@ -58,6 +65,7 @@ async def test_report_of_a_mount_becomes_metrics(tmp_path: Path) -> None:
     assert metrics["curve_fs_claim_bytes_total"] == 10
     assert metrics["curve_fs_store_bytes_total"] == 10
     assert metrics["curve_fs_direct_read_bytes_total"] == 20
+    assert metrics["curve_fs_direct_write_bytes_total"] == 25
     assert metrics["curve_fs_cache_bytes"] == 30
     assert metrics["curve_fs_unsent_bytes"] == 40
 

@@ -40,6 +40,7 @@ from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDr
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.block.chunkserver.ticket_service import TicketService
+from curve_storage.block.chunkserver.write_ticket_service import WriteTicketService
 from curve_storage.clock import Clock
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError
@@ -125,6 +126,7 @@ class ChunkServer:
         self.service.register(daemon.server)
         SnapshotService(host, self.service).register(daemon.server)
         TicketService(host, self.service, self.statistics, daemon.server)
+        WriteTicketService(self.service, daemon.server)
         # This tells an MDS whose metadata is being restored what each copyset contains.
         InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()
         daemon.closing.push_async_callback(self.service.stop)

@@ -149,20 +149,23 @@ def check_extent(offset: int, length: int, max_length: int) -> None:
         )
 
 
-def reply_to_mutation(request: Request, refusal: HeldResult | CurveError | None, error: CurveError | None) -> None:
+def reply_to_mutation(
+    request: Request, refusal: HeldResult | CurveError | None, error: CurveError | None, receipt: bytes = b""
+) -> None:
     """Answer a request that was proposed to Raft, without waiting for its data to be written to the chunk file.
 
     Args:
         refusal: The error with which the state machine has rejected the committed command, if any. It is wrapped in a
             `HeldResult` while a snapshot of a group of volumes is being taken, and the reply then waits for its end.
         error: Why Raft could not commit the command.
+        receipt: The meta of the reply, if the command has succeeded.
     """
     if isinstance(refusal, HeldResult):
-        refusal.after_hold(partial(reply_to_mutation, request, refusal.refusal, error))
+        refusal.after_hold(partial(reply_to_mutation, request, refusal.refusal, error, receipt))
         return
     error = error or refusal
     if error is None:
-        request.reply(flush=True)
+        request.reply(receipt, flush=True)
     else:
         request.fail(error)
         request.flush()

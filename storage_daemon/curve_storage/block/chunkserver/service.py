@@ -93,22 +93,22 @@ class ChunkService:
         self.reads = ReadHandlers(self.context, repairer, statistics)
         self._leases = ReadLeases(host, cluster_clock)
         self._replica_reads = ReplicaReadHandlers(self.context, self.reads, self._leases, leaders, statistics)
-        self._writes = WriteHandlers(
+        self.writes = WriteHandlers(
             self.context, copysets, pool, self.space, self.revocations, statistics, cluster_clock
         )
 
     def register(self, server: Server) -> None:
         """Register the handlers, each with the token scope that it requires."""
         kind = MessageType
-        server.handle(kind.CHUNK_WRITE, self._writes.write, scope="volume")
+        server.handle(kind.CHUNK_WRITE, self.writes.write, scope="volume")
         server.handle(kind.CHUNK_READ, self.reads.read, scope="any")
-        server.handle(kind.CHUNK_WRITEV, self._writes.write_vector, scope="volume")
+        server.handle(kind.CHUNK_WRITEV, self.writes.write_vector, scope="volume")
         server.handle(kind.CHUNK_READV, self.reads.read_vector, scope="any")
         server.handle(kind.READ_INDEX, self._replica_reads.read_index, scope="volume")
         server.handle(kind.REPLICA_READ, self._replica_reads.read, scope="volume")
-        server.handle(kind.CHUNK_DISCARD, self._writes.discard, scope="volume")
-        server.handle(kind.CHUNK_DELETE, self._writes.delete, scope="volume")
-        server.handle(kind.CHUNK_FILL, self._writes.fill, scope=RESTORE)
+        server.handle(kind.CHUNK_DISCARD, self.writes.discard, scope="volume")
+        server.handle(kind.CHUNK_DELETE, self.writes.delete, scope="volume")
+        server.handle(kind.CHUNK_FILL, self.writes.fill, scope=RESTORE)
         server.handle(kind.UNRESTORED, self.unrestored, scope=RESTORE)
         server.handle(kind.CHUNK_CHECKSUMS, self.checksums, scope="any")
         server.handle(kind.CHUNK_FETCH, self.fetch, scope="cluster")

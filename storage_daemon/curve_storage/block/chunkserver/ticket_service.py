@@ -22,9 +22,9 @@ from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.block.chunkserver.integrity.layered_read import locate
 from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.statistics import IoStatistics
+from curve_storage.block.chunkserver.ticket_revocations import REFUSED_TICKETS
 from curve_storage.consensus.api import Buffer, ConsensusHost
 from curve_storage.errors import InvalidArgument, PermissionDenied, Unavailable
-from curve_storage.telemetry import metrics
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire import tickets
 from curve_storage.wire.connection import LARGE_PAYLOAD
@@ -35,10 +35,6 @@ from curve_storage.wire.tickets import MARGIN_CHECKSUMS, READ, Ticket
 _BLOCK_MASK: Final = BLOCK_SIZE - 1
 _READ_SIZE: Final[int] = READ.size
 _NO_CHECKSUMS: Final = MARGIN_CHECKSUMS.pack(0, 0)
-
-_refused: Final = metrics.counter(
-    "curve_chunkserver_refused_tickets_total", "Direct reads of mounts that were refused, by reason", ("reason",)
-)
 
 
 class _Read:
@@ -121,11 +117,11 @@ class TicketService:
         try:
             ticket = tickets.verify(bytes(request.meta[_READ_SIZE:]), self._keyring, request.identity)
         except PermissionDenied:
-            _refused.labels("signature").inc()
+            REFUSED_TICKETS.labels("signature").inc()
             raise
         # `_keyring` is None in a cluster without tokens. Anyone may read there, and this server's clock does not follow
         # the cluster's, so expiry is not checked.
-        if self._keyring is not None and not 0 < ticket.expires - self._clock.wall() <= tickets.MAX_REMAINING_SECONDS:
+        if self._keyring is not None and not tickets.is_current(ticket.expires, self._clock.wall()):
             raise _refusal("expired", "the ticket has expired, or is valid for longer than a ticket may be")
         if before > offset or offset + length + after > ticket.length:
             raise _refusal("range", "the range is outside the ticket")
@@ -179,5 +175,5 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
 
 
 def _refusal(reason: str, cause: str) -> PermissionDenied:
-    _refused.labels(reason).inc()
+    REFUSED_TICKETS.labels(reason).inc()
     return PermissionDenied(f"read refused: {cause}", todo="Ask the object server for a new ticket")

@@ -94,12 +94,25 @@ class WriteHandlers:
     # ---- Writes
 
     def write(self, request: Request) -> None:
-        started = perf_counter()
         meta = unpack_chunk(request.meta)
         length = len(request.payload)
         if length != meta.length:
             raise InvalidArgument(f"the payload has {length} bytes, but the request header specifies {meta.length}")
-        copyset = self._admit_write(request, meta, [(meta.chunk, meta.seq, meta.offset, length)], self.write)
+        _check_token(request, meta)
+        self.propose_write(request, meta, commands.WRITE_PREFIX + request.meta, self.write, b"")
+
+    def propose_write(
+        self, request: Request, meta: ChunkMeta, header: bytes, handler: Callable[[Request], None], receipt: bytes
+    ) -> None:
+        """Propose the command `header` with the request's payload. The caller has checked that the client may write.
+
+        Args:
+            handler: Is called with the request again if the write has to wait.
+            receipt: The meta of the reply, if the write succeeds.
+        """
+        started = perf_counter()
+        length = meta.length
+        copyset = self._admit_write(request, meta, [(meta.chunk, meta.seq, meta.offset, length)], handler)
         if copyset is None:
             return
         file = meta.chunk
@@ -107,8 +120,7 @@ class WriteHandlers:
             file = _destination(copyset, meta, meta.chunk, meta.offset, length)
         if self._is_space_short():
             self._space.check(copyset, (file,))
-        header = commands.WRITE_PREFIX + request.meta
-        on_done = partial(self._on_written, request, started, 1)
+        on_done = partial(self._on_written, request, started, 1, receipt)
         if copyset.chunks.exists(file):
             self._host.submit(meta.group, header, request.payload, on_done)
         else:
@@ -125,10 +137,11 @@ class WriteHandlers:
             raise InvalidArgument(
                 f"the payload has {len(request.payload)} bytes, but the request header specifies {total}"
             )
+        _check_token(request, meta)
         copyset = self._admit_write(request, meta, extents, self.write_vector)
         if copyset is None:
             return
-        on_done = partial(self._on_written, request, started, len(extents))
+        on_done = partial(self._on_written, request, started, len(extents), b"")
         header = commands.WRITEV_PREFIX + request.meta
         files = [chunk for chunk, _seq, _offset, _length in extents]
         if has_layers(copyset, meta):
@@ -177,7 +190,7 @@ class WriteHandlers:
 
         None means that the request has been dealt with: it was answered, or `handler` will be called with it again.
         """
-        copyset = self._check_writer(request, meta)
+        copyset = self._check_writer(meta)
         if _is_new_leader(copyset):
             self._context.spawn(request, self._after_election(request, copyset, handler))
             return None
@@ -236,8 +249,10 @@ class WriteHandlers:
         self._admission.release(group, chunks)
         on_done(result, error)
 
-    def _on_written(self, request: Request, started: float, count: int, refusal: Any, error: CurveError | None) -> None:
-        reply_to_mutation(request, refusal, error)
+    def _on_written(
+        self, request: Request, started: float, count: int, receipt: bytes, refusal: Any, error: CurveError | None
+    ) -> None:
+        reply_to_mutation(request, refusal, error, receipt)
         self._statistics.record_write(len(request.payload), perf_counter() - started, count)
 
     # ---- Discards and deletions
@@ -255,7 +270,8 @@ class WriteHandlers:
         The check of the chunk's owner needs the header of its file. If that is not in memory, it is first read in a
         thread, and this method runs again with `is_prefetched`.
         """
-        copyset = self._check_writer(request, meta)
+        _check_token(request, meta)
+        copyset = self._check_writer(meta)
         if _is_new_leader(copyset):
             retry = partial(self._open_file_and_retry, prefix, meta)
             self._context.spawn(request, self._after_election(request, copyset, retry))
@@ -283,10 +299,8 @@ class WriteHandlers:
 
     # ---- Common checks
 
-    def _check_writer(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
+    def _check_writer(self, meta: ChunkMeta | VectorMeta) -> Copyset:
         """Return the request's copyset, or raise the reason why this writer cannot change it here."""
-        if request.identity is not None:
-            request.identity.check(VOLUME, meta.volume, write=True, epoch=meta.epoch)
         copyset = self._context.leading_copyset(meta.group)
         if copyset.writers.is_fenced(meta.volume, meta.epoch, meta.generation):
             raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
@@ -325,6 +339,12 @@ class WriteHandlers:
             if snapshots.is_unannounced or meta.sn > highest_plausible:
                 raise unannounced_sequence_error(meta.volume, meta.sn)
         return True
+
+
+def _check_token(request: Request, meta: ChunkMeta | VectorMeta) -> None:
+    """Raise an error unless the client's token permits it to change the volume in this epoch."""
+    if request.identity is not None:
+        request.identity.check(VOLUME, meta.volume, write=True, epoch=meta.epoch)
 
 
 async def _read_owner(copyset: Copyset, chunk: int) -> None:

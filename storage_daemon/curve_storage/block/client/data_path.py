@@ -28,7 +28,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Cancelled, CurveError, Fenced, NotRestored, OldSequence
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Reply
-from curve_storage.wire.messages import CHUNK, MessageType
+from curve_storage.wire.messages import CHUNK, ChunkMeta, MessageType
 
 _OPERATION_NAMES: Final[dict[int, str]] = {
     MessageType.CHUNK_READ: "read",
@@ -94,6 +94,31 @@ class DataPath:
         finally:
             sequence.end(seq)
 
+    def delegate(self, group: int, chunk: int, offset: int, length: int) -> ChunkMeta:
+        """Number a write that another client will send. It is unfinished until its number is passed to `end`."""
+        session = self._session
+        sequence = self.sequence(group)
+        seq = sequence.begin()
+        return ChunkMeta(
+            group, chunk, session.volume_id, session.epoch, session.generation, offset, length, session.sn, seq,
+            sequence.low,
+        )  # fmt: skip
+
+    async def revoke(self, write: ChunkMeta) -> None:
+        """Make sure that a delegated write is not applied from now on, by using its number for a discard.
+
+        The copyset applies whichever of the two comes first. If the session has been reopened, the discard has a higher
+        generation, and fences the write instead.
+        """
+        sequence = self.sequence(write.group)
+        try:
+            await self.request(
+                MessageType.CHUNK_DISCARD, write.group, write.chunk, write.offset, write.length, b"", sequence,
+                write.seq, is_delegated=True,
+            )  # fmt: skip
+        finally:
+            sequence.end(write.seq)
+
     def sequence(self, group: int) -> SequenceAllocator:
         """Return the allocator of write sequence numbers for a copyset, which uses them to detect retried writes."""
         allocator = self._sequences.get(group)
@@ -112,11 +137,12 @@ class DataPath:
         sequence: SequenceAllocator | None,
         seq: int,
         failure: FailedAttempt | None = None,
+        is_delegated: bool = False,
     ) -> Coroutine[Any, Any, Reply]:
         """Return a coroutine that sends one chunk request to its copyset's leader, with retries.
 
         `sequence` and `seq` number a mutation, and are None and 0 for a read. `failure` is an earlier failed attempt at
-        the same request, if any (see `CopysetClient.call`).
+        the same request, if any (see `CopysetClient.call`). `is_delegated` means that another client has `seq` too.
         """
         session = self._session
         attempts: RetryNumbering | None = None
@@ -129,7 +155,7 @@ class DataPath:
                 if failed is not None:
                     # A mutation that was rejected for lack of space gets a new number, unless an earlier attempt may
                     # have been applied. It can wait for long, and its old number would keep `low` from advancing.
-                    attempts = attempts or RetryNumbering(sequence, seq)
+                    attempts = attempts or RetryNumbering(sequence, seq, may_be_applied=is_delegated)
                     seq = attempts.next_after(failed)
                     if isinstance(failed, OldSequence):
                         session.sn = max(session.sn, failed.sn)

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.client.batching import MAX_BATCHED_LENGTH, BatchedRequest, BatchingDataPath, CompletionCallback
@@ -53,7 +53,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE
 from curve_storage.wire.connection import SHARED_POOL
-from curve_storage.wire.messages import MAX_PAYLOAD, MessageType
+from curve_storage.wire.messages import MAX_PAYLOAD, ChunkMeta, MessageType
 from curve_storage.wire.tickets import Ticket
 
 MAX_CONCURRENT_DISCARDS: Final = 16
@@ -70,6 +70,16 @@ _CHUNK_SHIFT: Final = CHUNK_SIZE.bit_length() - 1
 _SEGMENT_SHIFT: Final = SEGMENT_SIZE.bit_length() - 1
 
 _log: Final = logs.get("client")
+
+
+class _LeaderRange(NamedTuple):
+    """A range of one chunk, with the address of its copyset's leader."""
+
+    address: str
+    group: int
+    chunk: int
+    offset: int
+    length: int
 
 
 class BlockVolume:
@@ -215,24 +225,55 @@ class BlockVolume:
         ordinary read of the range discovers the leader.
         """
         self._check(offset, length)
+        issued: list[tuple[str, Ticket]] = []
+        for address, group, chunk, start, size in self._find_leaders(offset, length):
+            # A discard of the chunk with this or a later sequence number revokes the ticket.
+            seq = self._data.sequence(group).next
+            ticket = Ticket(group, chunk, self.volume_id, self.epoch, self.generation, seq, start, size, expires)
+            issued.append((address, ticket))
+        return issued
+
+    def delegate_writes(self, ranges: list[tuple[int, int]]) -> list[tuple[str, ChunkMeta]]:
+        """Return the writes with which another client can fill these ranges, each with its leader's address.
+
+        A range is an offset and a length in whole blocks, and needs one write for each chunk; see `wire.write_tickets`.
+        The result is empty in the same cases as that of `issue_tickets`. The caller must pass each write to
+        `confirm_delegated` or `revoke_delegated` soon, and must not use its range until then.
+        """
+        parts: list[_LeaderRange] = []
+        for offset, length in ranges:
+            self._check_mutation(offset, length)
+            found = self._find_leaders(offset, length)
+            if not found:
+                return []
+            parts += found
+        return [(part.address, self._data.delegate(part.group, part.chunk, part.offset, part.length)) for part in parts]
+
+    def confirm_delegated(self, write: ChunkMeta) -> None:
+        """Record that a delegated write has been applied, as its receipt proves."""
+        self._reads.touch(write.group, write.chunk, write.offset, write.length)
+        self._data.sequence(write.group).end(write.seq)
+
+    async def revoke_delegated(self, write: ChunkMeta) -> None:
+        """Make sure that a delegated write is not applied from now on. Its range then has undefined contents."""
+        await self._data.revoke(write)
+        self._reads.touch(write.group, write.chunk, write.offset, write.length)
+
+    def _find_leaders(self, offset: int, length: int) -> list[_LeaderRange]:
+        """Split a range into chunks for another client. Return an empty list if no client may access it directly."""
         if self._throttle.active or self._cipher is not None:
             return []
-        issued: list[tuple[str, Ticket]] = []
+        found: list[_LeaderRange] = []
         for start, size in split_range(offset, length, CHUNK_SIZE):
             chunks = self._segments.get(start >> _SEGMENT_SHIFT)
             if chunks is None:
                 return []
             group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
             route = self._calls.route(group)
-            # A discard of the chunk with this or a later sequence number revokes the ticket.
-            seq = self._data.sequence(group).next
             if route.leader not in route.members:
                 return []
-            ticket = Ticket(
-                group, chunk, self.volume_id, self.epoch, self.generation, seq, start & _CHUNK_MASK, size, expires
-            )
-            issued.append((route.members[route.leader], ticket))
-        return issued
+            found.append(_LeaderRange(route.members[route.leader], group, chunk, start & _CHUNK_MASK, size))
+        return found
 
     async def write(self, offset: int, data: Buffer) -> None:
         """Write `data` durably to a majority of replicas. The buffer must not change until this returns."""

@@ -25,6 +25,7 @@ from curve_storage.fs.protocol.store_table import StorePhase, StoreTable
 from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, StoreSpace
 from curve_storage.objectstore.direct_reader import DirectReader
+from curve_storage.objectstore.direct_writer import DirectWriter
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.untrusted import shell_word
@@ -62,10 +63,12 @@ class StoreSet:
         connect: Returns a client for a `StoreEntry.location`. Raises Unavailable if its options are unknown.
         connect_directly: Returns a reader that bypasses a store's object server, or None for other kinds of store.
         get_cipher: Returns the cipher, or None in a plain file system. Raises FailedPrecondition if its key is missing.
+        connect_writer: Like `connect_directly`, for writes.
 
     Attributes:
         table: The newest store table that this process knows.
         direct_readers: The results of `connect_directly` so far, by store ID.
+        direct_writers: Those of `connect_writer`.
         is_in_cluster: Whether all stores from which objects are read are object servers.
         statistics: The successful reads and writes of each store, and the number of failed ones.
     """
@@ -76,6 +79,7 @@ class StoreSet:
         connect: Callable[[str], ObjectStore],
         connect_directly: Callable[[ObjectStore], DirectReader | None] = lambda _: None,
         get_cipher: Callable[[], FileCipher | None] = lambda: None,
+        connect_writer: Callable[[ObjectStore], DirectWriter | None] = lambda _: None,
     ) -> None:
         self.filesystem = filesystem
         self._use_table(StoreTable.decode(filesystem.store_table))
@@ -83,7 +87,9 @@ class StoreSet:
         self.get_cipher = get_cipher
         self.statistics: defaultdict[int, SessionStatistics] = defaultdict(SessionStatistics)
         self.direct_readers: dict[int, DirectReader | None] = {}
+        self.direct_writers: dict[int, DirectWriter | None] = {}
         self._connect_directly = connect_directly
+        self._connect_writer = connect_writer
         self._clients: dict[int, ObjectStore] = {}
         # Store 0 is verified when a mount is created. A restarted data process must not depend on its marker.
         self._verified = {0}
@@ -289,7 +295,12 @@ class StoreSet:
         started = now()
         size = len(data)
         try:
-            await (await self._verified_client(store_id)).put(name, data)
+            store = await self._verified_client(store_id)
+            if store_id not in self.direct_writers:
+                self.direct_writers[store_id] = self._connect_writer(store)
+            writer = self.direct_writers[store_id]
+            if writer is None or not await writer.put(name, data):
+                await store.put(name, data)
             self.statistics[store_id].writes.record(now() - started, size)
         except CurveError as error:
             self.statistics[store_id].errors += 1

@@ -42,6 +42,7 @@ from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.summary import (
     DirectReadSummary,
+    DirectWriteSummary,
     DiskCacheSummary,
     MetadataCacheSummary,
     MountSummary,
@@ -147,6 +148,11 @@ class FilesystemMount:
                 str(each): DirectReadSummary(bytes=reader.read_bytes, fallbacks=reader.fallbacks)
                 for each, reader in stores.direct_readers.items()
                 if reader is not None
+            },
+            direct_writes={
+                str(each): DirectWriteSummary(bytes=writer.written_bytes, fallbacks=writer.fallbacks)
+                for each, writer in stores.direct_writers.items()
+                if writer is not None
             },
         )
 

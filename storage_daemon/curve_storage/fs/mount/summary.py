@@ -42,6 +42,13 @@ class DirectReadSummary(msgspec.Struct):
     fallbacks: int = 0
 
 
+class DirectWriteSummary(msgspec.Struct):
+    """The bytes that were written to a store's chunkservers, and the large objects that had to use its server."""
+
+    bytes: int = 0
+    fallbacks: int = 0
+
+
 class DirectorySummary(SessionSummary):
     """The requests in one quota directory. `claim` is its namespace, PVC and PersistentVolume."""
 
@@ -55,6 +62,7 @@ class MountSummary(msgspec.Struct, kw_only=True):
         delegated_lock_requests: The number of changes of file locks that were made without the metaservers.
         stores: The requests to each object store, by its ID.
         direct: The direct reads from each object store, by its ID.
+        direct_writes: The direct writes to each object store, by its ID.
     """
 
     cache: DiskCacheSummary | None = None
@@ -63,3 +71,4 @@ class MountSummary(msgspec.Struct, kw_only=True):
     unsent: UnsentSummary | None = None
     stores: dict[str, SessionSummary] = {}
     direct: dict[str, DirectReadSummary] = {}
+    direct_writes: dict[str, DirectWriteSummary] = {}

@@ -14,12 +14,14 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from curve_storage.aio.tasks import gather_all
+from curve_storage.block.client.split import split_range
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.clock import Clock
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.telemetry import metrics
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
 
 T = TypeVar("T")
@@ -37,6 +39,8 @@ class WatchedVolume:
         self._clock = clock
         self._pending: dict[object, tuple[float, int, int]] = {}
         """The monotonic start time, the offset and the length of each operation in progress."""
+        self._delegated: dict[ChunkMeta, int] = {}
+        """The offset in the volume of each write that has been delegated to a mount."""
         self._corrupt = metrics.counter(
             "curve_objectserver_corrupt_reads_total", "Reads from the volume for which no replica had intact data"
         )
@@ -56,6 +60,19 @@ class WatchedVolume:
 
     def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]:
         return self._volume.issue_tickets(offset, length, expires)
+
+    def delegate_writes(self, ranges: list[tuple[int, int]]) -> list[tuple[str, ChunkMeta]]:
+        issued = self._volume.delegate_writes(ranges)
+        offsets = [start for offset, length in ranges for start, _ in split_range(offset, length, CHUNK_SIZE)]
+        self._delegated.update((write, offset) for (_, write), offset in zip(issued, offsets, strict=False))
+        return issued
+
+    def confirm_delegated(self, write: ChunkMeta) -> None:
+        del self._delegated[write]
+        self._volume.confirm_delegated(write)
+
+    async def revoke_delegated(self, write: ChunkMeta) -> None:
+        await self._watch(self._delegated.pop(write), write.length, self._volume.revoke_delegated(write))
 
     def stalled_offsets(self) -> list[int]:
         """Return the byte offsets of the chunks for which operations have waited longer than STALL_SECONDS."""

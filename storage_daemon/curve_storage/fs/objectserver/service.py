@@ -48,9 +48,11 @@ from curve_storage.objectstore.api import (
 from curve_storage.objectstore.protocol import ObjectPart, ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
-from curve_storage.wire import tickets
+from curve_storage.wire import tickets, write_tickets
+from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server
-from curve_storage.wire.token import CLUSTER_SCOPE
+from curve_storage.wire.token import CLUSTER_SCOPE, Keyring
+from curve_storage.wire.write_tickets import Receipt, WriteTicket
 
 _MAX_CONCURRENT_PUTS: Final = 96
 _MAX_PUT_BYTES: Final = 112 * MiB
@@ -79,13 +81,21 @@ class StorageBackend(Protocol):
 
 @runtime_checkable
 class TicketIssuer(Protocol):
-    """An object store whose objects clients can read directly from the chunkservers."""
+    """An object store whose objects clients can read from and write to the chunkservers directly."""
 
     async def issue_tickets(self, names: list[str], expires: float) -> list[list[tuple[str, tickets.Ticket]]]:
         """Return the signed permissions (tickets) with which a client reads these objects from the chunkservers.
 
         Each object's tickets are in the order of its data, and each comes with the address of its chunkserver.
         """
+        ...
+
+    async def begin_upload(self, name: str, size: int) -> list[tuple[str, ChunkMeta]]:
+        """Reserve space for an object, and return the writes that a client may make to it, with their addresses."""
+        ...
+
+    async def commit_upload(self, name: str, receipts: list[Receipt], rest: bytes) -> None:
+        """Store an object durably, given the verified receipts of those writes and the data that follows them."""
         ...
 
 
@@ -102,6 +112,7 @@ class ObjectService:
         routes: dict[int, Handler] = {
             protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
             protocol.PREPARE: _prepare, protocol.CLEAR: _clear, protocol.SPACE: _space, protocol.TICKETS: _tickets,
+            protocol.BEGIN_UPLOAD: _begin_upload, protocol.COMMIT_UPLOAD: _commit_upload,
         }  # fmt: skip
         for kind, work in routes.items():
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
@@ -159,12 +170,7 @@ class ObjectService:
             _check_name(object_request.name)
             _require_owner(request, object_request.name)
             await _check_marker(store)
-        if crc32c(request.payload) != object_request.checksum:
-            raise Unavailable(
-                "an object was corrupted in transit: its checksum does not match",
-                where=object_request.name,
-                todo="Check the network",
-            )
+        _check_transit(object_request, crc32c(request.payload))
         size = len(request.payload)
         if self._puts >= _MAX_CONCURRENT_PUTS or self._put_bytes + size > _MAX_PUT_BYTES:
             raise Overloaded(
@@ -231,12 +237,53 @@ async def _tickets(request: Request, object_request: ObjectRequest, store: Objec
     server = request.connection.server
     for name in names:
         _check_name(name)
-    keyring = None if server.verifier is None else server.verifier.keyring
+    keyring = _keyring(request)
     parts_by_object = [
         [ObjectPart(address, each.length, tickets.sign(each, keyring, request.identity)) for address, each in issued]
         for issued in await store.issue_tickets(names, server.clock.wall() + tickets.LIFETIME)
     ]
     return protocol.encode(parts_by_object)
+
+
+async def _begin_upload(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
+    name = object_request.name
+    _check_name(name)
+    _require_owner(request, name)
+    if name.endswith(RELEASED_SUFFIX):
+        _require_administrator(request)
+    if not isinstance(store, TicketIssuer):
+        return protocol.encode([])
+    await _check_marker(store)
+    issued = await store.begin_upload(name, object_request.length)
+    expires = request.connection.server.clock.wall() + tickets.LIFETIME
+    sign = partial(write_tickets.sign_ticket, keyring=_keyring(request), mount=request.identity)
+    return protocol.encode(
+        [ObjectPart(address, write.length, sign(WriteTicket(write, expires))) for address, write in issued]
+    )
+
+
+async def _commit_upload(request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
+    _require_owner(request, object_request.name)
+    if not isinstance(store, TicketIssuer):
+        raise Unimplemented("only the active object server of a volume commits uploads", todo="Write with PUT")
+    commit = protocol.decode_commit(request.payload)
+    receipts = [write_tickets.verify_receipt(each, _keyring(request), request.identity) for each in commit.receipts]
+    _check_transit(object_request, crc32c(commit.rest, receipts[-1].checksum_after))
+    await store.commit_upload(object_request.name, receipts, commit.rest)
+
+
+def _check_transit(object_request: ObjectRequest, checksum: int) -> None:
+    if checksum != object_request.checksum:
+        raise Unavailable(
+            "an object was corrupted in transit: its checksum does not match",
+            where=object_request.name,
+            todo="Check the network",
+        )
+
+
+def _keyring(request: Request) -> Keyring | None:
+    verifier = request.connection.server.verifier
+    return None if verifier is None else verifier.keyring
 
 
 async def _list(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:

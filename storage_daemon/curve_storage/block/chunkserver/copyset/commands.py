@@ -4,7 +4,8 @@ A command is a small header and a payload. Write data is passed through as the p
 integers are little-endian, and IDs are u64. The header starts with the operation (u8) and the format version (u8),
 followed by:
 
-- WRITE, DISCARD, DELETE: the request's `ChunkMeta`, unchanged.
+- WRITE, DISCARD, DELETE: the request's `ChunkMeta`, unchanged. A WRITE that a mount has made with a write ticket has
+  one more byte, which only affects the reply to a duplicate.
 - INCOMPLETE_WRITE: a WRITE's `ChunkMeta`, then a bitmap of the blocks that the payload omits. A leader sends this in
   place of a WRITE if it no longer has these blocks (see `external_payloads`).
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.
@@ -66,6 +67,7 @@ WRITE_PREFIX: Final = PREFIX.pack(WRITE, VERSION)
 WRITEV_PREFIX: Final = PREFIX.pack(WRITEV, VERSION)
 DISCARD_PREFIX: Final = PREFIX.pack(DISCARD, VERSION)
 DELETE_PREFIX: Final = PREFIX.pack(DELETE, VERSION)
+_TICKET_MARK: Final = b"\x01"
 
 
 class BlockRange(NamedTuple):
@@ -80,6 +82,15 @@ class BlockRange(NamedTuple):
 def parse_chunk_meta(header: bytes) -> ChunkMeta:
     """Decode the header of a WRITE, DISCARD or DELETE command."""
     return ChunkMeta._make(CHUNK.unpack_from(header, PREFIX.size))
+
+
+def ticket_write(meta: ChunkMeta) -> bytes:
+    """Build the header of a WRITE that a mount makes with a write ticket."""
+    return WRITE_PREFIX + meta.pack() + _TICKET_MARK
+
+
+def is_ticket_write(header: bytes) -> bool:
+    return operation(header) == WRITE and header[_PREFIX_SIZE + CHUNK.size :] == _TICKET_MARK
 
 
 def parse_written_range(header: bytes) -> BlockRange | None:

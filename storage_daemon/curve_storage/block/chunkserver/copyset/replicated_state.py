@@ -120,6 +120,9 @@ class ReplicatedState:
             return refusal
         admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
         if admission is not WriteAdmission.APPLY:
+            # A mount may repeat a ticket with other data, so it must not get a receipt for a duplicate.
+            if admission is not WriteAdmission.FENCED and commands.is_ticket_write(header):
+                return used_ticket_error()
             return self._rejection_error(admission, meta.volume)
         if self.allocations.unrestored:
             # The leader has set the range of a DELETE to the whole chunk.
@@ -341,6 +344,13 @@ def not_allocated_error(chunk: int, volume: int) -> PermissionDenied:
     return PermissionDenied(
         f"chunk {chunk} is not allocated to volume {volume} in this copyset",
         todo="Use only the chunks that the MDS has returned for the volume",
+    )
+
+
+def used_ticket_error() -> PermissionDenied:
+    """Build the error for a write ticket whose sequence number has been applied before."""
+    return PermissionDenied(
+        "write refused: the ticket has been used or revoked", todo="Send the object to the object server"
     )
 
 

@@ -15,6 +15,8 @@ from enum import Enum
 from itertools import islice
 from typing import Any, Final
 
+from curve_storage.wire.messages import ChunkMeta
+
 DELETED: Final = (1 << 64) - 1
 """The fencing epoch recorded for a deleted volume (its tombstone), which rejects all further requests.
 
@@ -117,6 +119,13 @@ class WriterTable:
         if writer is None:
             return 0, 0, 0
         return writer.epoch, writer.generation, max(writer.low - 1, max(writer.applied, default=0))
+
+    def has_applied(self, meta: ChunkMeta) -> bool:
+        """Return whether a request of the current writer has a sequence number that `admit` would not apply again."""
+        writer = self._writers.get(meta.volume)
+        if writer is None or (meta.epoch, meta.generation) != (writer.epoch, writer.generation):
+            return False
+        return meta.seq < writer.low or meta.seq in writer.applied
 
     def admit(self, volume: int, epoch: int, generation: int, seq: int, low: int) -> WriteAdmission:
         """Decide whether a write is new, a duplicate, or from a fenced client. Record a new one as applied.

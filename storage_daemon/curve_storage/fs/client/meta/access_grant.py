@@ -21,6 +21,7 @@ from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.protocol.store_table import StoreTable
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.objectstore.direct_reader import DirectReader
+from curve_storage.objectstore.direct_writer import DirectWriter
 from curve_storage.objectstore.location import open_store, server_of
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import filesystems_pb2 as pb
@@ -81,6 +82,7 @@ class AccessGrant:
             partial(self._connect_store, cluster),
             partial(self._connect_directly, cluster),
             self.get_cipher,
+            partial(self._connect_writer, cluster),
         )
         return self._stores
 
@@ -140,10 +142,16 @@ class AccessGrant:
             return None
         return DirectReader(store, cluster.channels(lambda: self.token))
 
+    def _connect_writer(self, cluster: Cluster, store: ObjectStore) -> DirectWriter | None:
+        if not isinstance(store, ObjectServerClient):
+            return None
+        return DirectWriter(store, cluster.channels(lambda: self.token))
+
     async def close(self) -> None:
-        for reader in list(self._stores.direct_readers.values()) if self._stores is not None else ():
-            if reader is not None:
-                await reader.close()
+        if self._stores is not None:
+            for direct in (*self._stores.direct_readers.values(), *self._stores.direct_writers.values()):
+                if direct is not None:
+                    await direct.close()
         if self._channels is not None:
             await self._channels.close()
         self._channels = self._stores = None

@@ -4,6 +4,7 @@ Object data is written to free blocks first, and then recorded in an SQLite inde
 Acknowledged data is never overwritten in place. The layers are, from the top:
 
 - `store` orders the steps of each operation.
+- `uploads` keeps track of the objects that mounts write directly to the chunkservers.
 - `allocator` chooses free blocks, and `extent_io` reads, writes and discards them.
 - `index` holds the tables of objects and free space.
 - `database` runs SQLite on pages in memory.

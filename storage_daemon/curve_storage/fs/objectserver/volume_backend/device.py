@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 from curve_storage.errors import Corruption, CurveError, Fenced, NoSpace, Unavailable
 from curve_storage.units import BLOCK_SIZE
+from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
 
 T = TypeVar("T")
@@ -35,6 +36,12 @@ class BlockIO(Protocol):
     async def discard(self, offset: int, length: int) -> None: ...
 
     def issue_tickets(self, offset: int, length: int, expires: float) -> list[tuple[str, Ticket]]: ...
+
+    def delegate_writes(self, ranges: list[tuple[int, int]]) -> list[tuple[str, ChunkMeta]]: ...
+
+    def confirm_delegated(self, write: ChunkMeta) -> None: ...
+
+    async def revoke_delegated(self, write: ChunkMeta) -> None: ...
 
 
 class Device:
@@ -85,6 +92,16 @@ class Device:
     def issue_tickets(self, start: int, size: int, expires: float) -> list[tuple[str, Ticket]]:
         """Return signed permissions (tickets) to read `size` bytes at block `start` from the chunkservers."""
         return self._blocks.issue_tickets(start * BLOCK_SIZE, size, expires)
+
+    def delegate_writes(self, extents: list[tuple[int, int]]) -> list[tuple[str, ChunkMeta]]:
+        """Return the writes with which a client can fill these extents. See `BlockVolume.delegate_writes`."""
+        return self._blocks.delegate_writes([(start * BLOCK_SIZE, count * BLOCK_SIZE) for start, count in extents])
+
+    def confirm_delegated(self, write: ChunkMeta) -> None:
+        self._blocks.confirm_delegated(write)
+
+    async def revoke_delegated(self, write: ChunkMeta) -> None:
+        await self._call(lambda: self._blocks.revoke_delegated(write))
 
     async def _call(self, call: Callable[[], Awaitable[T]]) -> T:
         self.check()

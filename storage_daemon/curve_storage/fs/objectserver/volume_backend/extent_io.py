@@ -55,12 +55,20 @@ class ExtentIO:
     @contextmanager
     def reserving(self, extents: list[Extent]) -> Iterator[None]:
         """Reserve extents for the duration of the context, including those that are appended to the list later."""
-        key = object()
-        self._reservations[key] = extents
+        reservation = self.reserve(extents)
         try:
             yield
         finally:
-            del self._reservations[key]
+            self.release(reservation)
+
+    def reserve(self, extents: list[Extent]) -> object:
+        """Reserve extents until the result is passed to `release`."""
+        reservation = object()
+        self._reservations[reservation] = extents
+        return reservation
+
+    def release(self, reservation: object) -> None:
+        del self._reservations[reservation]
 
     async def read(self, extents: list[Extent]) -> memoryview:
         """Return the concatenated blocks of these extents."""
@@ -101,7 +109,7 @@ class ExtentIO:
             await gather_all(operations)
         except BaseException:
             # The failed write may still be applied until the next writer fences this one.
-            self._reservations[object()] = extents
+            self.reserve(extents)
             raise
 
     async def erase(self, extents: list[Extent]) -> None:
@@ -118,8 +126,7 @@ class ExtentIO:
             return await self._pages.sync()
         extents = merge(extents)
         # Unlike with `reserving`, only success ends this reservation.
-        key = object()
-        self._reservations[key] = extents
+        reservation = self.reserve(extents)
         await self._pages.sync()
         for ended, reading in list(self._reading.items()):
             if _overlap(reading, extents):
@@ -127,7 +134,7 @@ class ExtentIO:
         with suppress(CurveError):
             for batch in _batches(extents):
                 await gather_all([self._device.discard(start, count) for start, count in batch])
-            del self._reservations[key]
+            self.release(reservation)
 
 
 def _batches(items: list[T]) -> list[list[T]]:

@@ -44,9 +44,12 @@ from curve_storage.fs.objectserver.volume_backend.extents import (
 from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
+from curve_storage.fs.objectserver.volume_backend.uploads import Uploads
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace, copy_if_small
 from curve_storage.units import BLOCK_SIZE, MiB
+from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
+from curve_storage.wire.write_tickets import Receipt
 
 LISTING_PAGE_SIZE: Final = 2000
 """The maximum number of names in one page of a listing."""
@@ -76,6 +79,7 @@ class VolumeObjectStore:
         self._index = Index(self._database.sql)
         self._io = ExtentIO(device, pages)
         self._allocator = Allocator(device, pages, self._database, self._index, self._io)
+        self._uploads = Uploads(device, self._allocator, self._io)
         self.growth_limit = 0
 
     @classmethod
@@ -203,6 +207,7 @@ class VolumeObjectStore:
     async def close(self) -> None:
         """Close the store without writing or waiting. Calls in progress raise Unavailable. This is idempotent."""
         self._device.fail(Unavailable("the store has been closed", where=self._device.where, todo="Retry in a moment"))
+        self._uploads.close()
         self._database.close()
 
     # ---- Operations, each of which runs through Device.start
@@ -212,33 +217,44 @@ class VolumeObjectStore:
         await self._pages.sync()
 
     async def _put(self, namespace: int, name: str, data: bytes | memoryview) -> None:
-        """Write an object to free blocks, record it in the index, and erase the object that it replaces."""
+        """Write an object to free blocks, and publish it."""
+        # A mount sends the object after its attempt to write it directly has failed.
+        await self._uploads.abandon(namespace, name)
         try:
             extents = await self._allocator.allocate(name, len(data))
-            with self._io.reserving(extents):
-                entry = IndexEntry(len(data), crc32c(data), extents)
-                await self._write_with_footer(namespace, name, entry, data)
-                replaced_extents = await self._record_or_erase(namespace, name, entry)
+            await self._publish(namespace, name, IndexEntry(len(data), crc32c(data), extents), data)
         except NoSpace:
             # A retry of a put that has already succeeded needs no space.
-            if await self._is_stored(namespace, name, data):
-                return await self._pages.sync()
-            raise
+            if not await self._is_stored(namespace, name, data):
+                raise
+            await self._pages.sync()
+
+    async def _commit_upload(self, namespace: int, name: str, receipts: list[Receipt], rest: bytes) -> None:
+        """Publish an object whose data, except for `rest`, a mount has written directly."""
+        await self._publish(namespace, name, self._uploads.complete(namespace, name, receipts, rest), rest)
+
+    async def _publish(self, namespace: int, name: str, entry: IndexEntry, rest: bytes | memoryview) -> None:
+        """Write an object's remaining data and footer, record it in the index, and erase the one that it replaces."""
+        with self._io.reserving(entry.extents):
+            await self._write_with_footer(namespace, name, entry, rest)
+            replaced_extents = await self._record_or_erase(namespace, name, entry)
         if replaced_extents is None:
             # The namespace is missing, so the object was not recorded. A rebuild must not find its footer either.
-            await self._io.erase(extents)
+            await self._io.erase(entry.extents)
             raise self._missing_namespace_error(namespace)
         # This also makes the index durable, even if nothing was replaced.
         await self._io.erase(replaced_extents)
 
-    async def _write_with_footer(self, namespace: int, name: str, entry: IndexEntry, data: bytes | memoryview) -> None:
+    async def _write_with_footer(self, namespace: int, name: str, entry: IndexEntry, rest: bytes | memoryview) -> None:
         # If a rebuild finds two footers that claim the same block, the one with the higher `order` wins.
         order = (self._epoch, next(self._serials))
         # The volume is written in requests of 1 MiB. Only the last one, with the footer, needs a copy.
-        view = memoryview(data)
-        split = len(data) // MiB * MiB
+        view = memoryview(rest)
+        split = len(rest) // MiB * MiB
         tail = footer.append(self._pages.key, view[split:], footer.Footer(namespace, name, order, entry))
-        await self._io.write(entry.extents, view[:split], memoryview(tail))
+        written_blocks = (entry.size - len(rest)) // BLOCK_SIZE
+        unwritten = slice_extents(entry.extents, written_blocks, _count_blocks(entry.extents))
+        await self._io.write(unwritten, view[:split], memoryview(tail))
 
     async def _record_or_erase(self, namespace: int, name: str, entry: IndexEntry) -> list[Extent] | None:
         """Add a written object to the index. Return the extents that it replaces, or None if the namespace is missing.
@@ -429,6 +445,12 @@ class _Namespace:
 
     async def issue_tickets(self, names: list[str], expires: float) -> list[list[tuple[str, Ticket]]]:
         return await self._start(self._store._issue_tickets(self._namespace, names, expires))
+
+    async def begin_upload(self, name: str, size: int) -> list[tuple[str, ChunkMeta]]:
+        return await self._start(self._store._uploads.begin(self._namespace, name, size))
+
+    async def commit_upload(self, name: str, receipts: list[Receipt], rest: bytes) -> None:
+        await self._start(self._store._commit_upload(self._namespace, name, receipts, rest))
 
     async def delete(self, names: list[str]) -> None:
         await self._start(self._store._delete(self._namespace, names))
