@@ -33,8 +33,8 @@ HOT = {
     " volume",
     "client": "copyset_client peer_health sequence token_bucket",
     "consensus": "api config entry",
-    "consensus.host": "codec context disk_watchdog flush_scheduler metrics peers proposal_limits raft_host ticker"
-    " transport",
+    "consensus.host": "append_batcher codec context disk_watchdog flush_scheduler follower_choice metrics peers"
+    " proposal_limits raft_host ticker transport",
     "consensus.multiraft": "disk_stall engine group overwrite_gate requests status",
     "consensus.raft": "clock core election follower hibernation leader leader_transfer log membership messages"
     " outbox output progress quorum reads replication slow_disk",

@@ -30,6 +30,7 @@ OPEN_FILES = "open chunk files"
 HOSTILE = "hostile client"
 SHARED_VOLUMES = "shared volumes"
 NEAREST_READS = "reads from the nearest replica"
+BATCHED_APPENDS = "batches for the slower follower"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 INSTANT_RESTORE = "instant restore"
 FILES = "simulated file systems"
@@ -83,6 +84,7 @@ def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: WriteAdmission) -> N
 
 def all_mutations() -> list[Mutation]:
     from tests.simulation.mutations import (
+        batched_appends,
         clusters,
         coherence,
         consensus,
@@ -101,5 +103,5 @@ def all_mutations() -> list[Mutation]:
 
     assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore and nearest_reads
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations and external_payloads
-    assert write_tickets
+    assert write_tickets and batched_appends
     return MUTATIONS

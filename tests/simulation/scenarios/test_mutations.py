@@ -11,6 +11,7 @@ from tests.simulation.crash import external_payloads as payload_sweep
 from tests.simulation.crash import snapshots as snapshot_sweep
 from tests.simulation.fs import simulation as files_simulation
 from tests.simulation.mutations.registry import (
+    BATCHED_APPENDS,
     CLUSTERS,
     COPYSET,
     FILES,
@@ -35,6 +36,7 @@ from tests.simulation.mutations.registry import (
 )
 from tests.simulation.raft import cluster
 from tests.simulation.scenarios import (
+    test_batched_appends,
     test_external_payloads,
     test_full_file_system,
     test_hostile_client,
@@ -107,6 +109,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_shared_volumes.CHECKS[focus]()
     elif kind == NEAREST_READS:
         test_nearest_reads.CHECKS[focus]()
+    elif kind == BATCHED_APPENDS:
+        test_batched_appends.CHECKS[focus]()
     elif kind == SNAPSHOT_OPERATIONS:
         test_snapshot_operations.CHECKS[focus]()
     elif kind == INSTANT_RESTORE:

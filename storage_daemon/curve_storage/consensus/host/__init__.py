@@ -3,7 +3,8 @@
 `raft_host.RaftHost` implements `consensus.api.ConsensusHost`. Its components reach it through `context`:
 
 - `transport`, `codec`, `peers` and `incarnation`: the frames between processes, and the detection of dead peers.
-- `ticker` and `flush_scheduler`: the single timer, and when the engine runs.
+- `append_batcher` and `follower_choice`: send small, sequential writes to the slower follower in batches.
+- `ticker` and `flush_scheduler`: the timer of all groups, and when the engine runs.
 - `proposal_limits`: how many proposals may be pending.
 - `checkpointer`, `relocator`, `entry_rewriter` and `segment_preallocator`: keep space in the write-ahead log (WAL).
 - `snapshot_sender`, `snapshot_rate_limit`, `snapshot_pins` and `snapshot_receiver`: Raft snapshot transfer.

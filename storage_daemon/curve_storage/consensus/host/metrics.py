@@ -53,6 +53,9 @@ class HostMetrics:
         self.frames = metrics.counter(
             "curve_raft_frames", "Frames of Raft messages to peers, by result (sent or unsent)", ["result"]
         )
+        self.batched = metrics.counter(
+            "curve_raft_batched_appends", "Small writes that were sent to the slower follower later, in a batch"
+        )
         self.checkpoints = metrics.histogram("curve_raft_checkpoint_seconds", "Duration of state machine checkpoints")
         self.snapshot_bytes_sent = metrics.counter(
             "curve_rebuild_sent_bytes", "Bytes of Raft snapshots sent to rebuild or move replicas"
@@ -68,6 +71,7 @@ class HostMetrics:
         self.counted_proposals = 0
         self.counted_sent = 0
         self.counted_unsent = 0
+        self.counted_batched = 0
         self.counted_log_bytes = 0
         self.counted_external_bytes = 0
 
@@ -88,5 +92,7 @@ class HostMetrics:
         self.frames.labels("unsent").inc(self.counted_unsent)
         self.log_bytes.inc(self.counted_log_bytes)
         self.counted_proposals = self.counted_sent = self.counted_unsent = self.counted_log_bytes = 0
+        self.batched.inc(self.counted_batched)
+        self.counted_batched = 0
         self.external_bytes.inc(self.counted_external_bytes)
         self.counted_external_bytes = 0

@@ -8,8 +8,8 @@ The *engine* holds all Raft groups of the process, and performs no I/O. The host
 3. It sends the resulting messages, and starts writing the resulting WAL records as one *batch*. The next batch
    accumulates while one is being synced.
 
-Nothing polls. The only timer is set for the next election, heartbeat, keepalive or maintenance run. The WAL is
-*stalled* while it is full. `consensus.api.ConsensusHost` documents the public methods.
+Nothing polls. One timer is set for the next election, heartbeat, keepalive or maintenance run, and `append_batcher` has
+its own. The WAL is *stalled* while it is full. `consensus.api.ConsensusHost` documents the public methods.
 
 Every frame carries the sender's *notice*, a 16-bit status word in which a chunkserver reports its free space. `notice`
 supplies this server's. `notices` has those of the live peers, and `last_notices` those of peers that have gone silent.
@@ -181,6 +181,7 @@ class RaftHost:
             incarnation=self._incarnation,
             notice=self._notice_to_send,
             max_frame_bytes=self.config.max_frame_bytes,
+            monotonic=self._monotonic,
         )
         self._sync.start()
         self._running = True
@@ -200,6 +201,7 @@ class RaftHost:
         # Send the resignations now, because nothing is flushed once `_running` is false.
         self._flushes.flush_now()
         self._running = False
+        self._transport.close()
         self._ticker.stop()
         self._tasks.cancel()
         if self._tasks:

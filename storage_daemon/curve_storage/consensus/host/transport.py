@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from curve_storage.consensus.api import AddressResolver
+from curve_storage.consensus.host.append_batcher import AppendBatcher
 from curve_storage.consensus.host.codec import BatchHeader, decode, decode_header, encode
 from curve_storage.consensus.host.metrics import HostMetrics
 from curve_storage.consensus.host.peers import Peer, Peers
@@ -49,6 +50,7 @@ class RaftTransport:
         incarnation: int,
         notice: Callable[[float], int],
         max_frame_bytes: int,
+        monotonic: Callable[[], float],
     ) -> None:
         self.peers = peers
         self.have_members_changed = True
@@ -61,6 +63,11 @@ class RaftTransport:
         self._incarnation = incarnation
         self._notice = notice
         self._max_frame_bytes = max_frame_bytes
+        self._batcher = AppendBatcher(engine, self._send, metrics, monotonic)
+
+    def close(self) -> None:
+        """Send the messages that are still held back for a batch."""
+        self._batcher.close()
 
     def channel(self, member_id: int) -> Channel | None:
         """Return the channel to a peer, or None if its address is unknown."""
@@ -68,11 +75,10 @@ class RaftTransport:
         return self._pool.channel(address) if address else None
 
     def send_outgoing(self, now: float) -> None:
-        """Send all messages that the engine has produced."""
+        """Send the messages that the engine has produced, except those that `AppendBatcher` holds back briefly."""
         outgoing = self._engine.outgoing
         self._engine.outgoing = {}
-        for member_id, messages in outgoing.items():
-            self._send(member_id, messages, now)
+        self._batcher.send(outgoing, now)
 
     def send_keepalives(self, now: float) -> None:
         """Send a keepalive to each peer that has not been sent a frame recently."""
@@ -115,6 +121,7 @@ class RaftTransport:
         if not messages:
             self._answer_keepalive(self.peers.known[head.source], now)
         for message in messages:
+            self._batcher.observe(message, now)
             self._engine.step(message, now)
         return True
 
@@ -134,6 +141,7 @@ class RaftTransport:
             for group in self._engine.groups.values():
                 members |= group.membership.members
             peers.retain(members, now)
+            self._batcher.forget_choices()
         for peer in peers.known.values():
             channel = self.channel(peer.member_id)
             if channel is not None:

@@ -409,6 +409,12 @@ class MultiRaftEngine:
                 complete_reads(group, ready, self._listener)
             for need in ready.snapshots:
                 self._listener.snapshot_needed(group, need.member_id)
+            if ready.committed and ready.entries and not group.leading_term:
+                # The leader waits for this follower to sync the new entries, and nobody waits for it to apply the old
+                # ones. The WAL may be written on the event loop, so let that happen first.
+                raft.log.put_back_committed(ready.committed[0].index)
+                self.backlog[group.id] = group
+                break
             if ready.committed and (entries := self._without_disk_reads(group, raft, ready.committed)):
                 return entries
         return []

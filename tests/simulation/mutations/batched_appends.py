@@ -1,0 +1,62 @@
+"""Mutations of the rules by which a leader sends writes to its slower follower in batches."""
+
+from __future__ import annotations
+
+import pytest
+
+from curve_storage.consensus.host import append_batcher, follower_choice
+from curve_storage.consensus.host.append_batcher import AppendBatcher
+from curve_storage.consensus.host.follower_choice import FollowerChoice
+from curve_storage.consensus.raft.messages import Message
+from tests.simulation.mutations.registry import BATCHED_APPENDS, mutation
+
+
+@mutation("A leader relies on the follower that has lost the races", BATCHED_APPENDS, "batches")
+def slower_followers_are_preferred(patch: pytest.MonkeyPatch) -> None:
+    record = FollowerChoice.record_race
+    patch.setattr(
+        FollowerChoice, "record_race", lambda self, winner, *times: record(self, self.other_than(winner), *times)
+    )
+
+
+@mutation("Writes that were held for a batch wait for the next heartbeat", BATCHED_APPENDS, "last writes")
+def batches_have_no_deadline(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(append_batcher, "MAX_DELAY_SECONDS", 60.0)
+
+
+@mutation("A write waits for the preferred follower however slow it is", BATCHED_APPENDS, "slow disk")
+def leaders_wait_for_the_preferred_follower(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(append_batcher, "PATIENCE_SECONDS", 60.0)
+
+
+@mutation("A follower stays preferred after it was late", BATCHED_APPENDS, "slow disk")
+def late_followers_stay_preferred(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FollowerChoice, "record_failure", lambda _: None)
+
+
+@mutation("A leader never compares its followers again", BATCHED_APPENDS, "slightly slower")
+def preferences_never_expire(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(follower_choice, "PREFERENCE_SECONDS", 3600.0)
+
+
+@mutation("A follower that was late is soon relied on again", BATCHED_APPENDS, "erratic")
+def failures_are_forgotten_quickly(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(follower_choice, "RACES_AFTER_FAILURE", 1)
+
+
+@mutation("A leader relies on one follower although both have slow disks", BATCHED_APPENDS, "slow disks")
+def slow_races_count(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(follower_choice, "PATIENCE_SECONDS", 60.0)
+
+
+@mutation("The commit index for a read waits for the follower's next batch", BATCHED_APPENDS, "read after write")
+def reads_wait_for_the_next_batch(patch: pytest.MonkeyPatch) -> None:
+    send = AppendBatcher._send_in_order
+
+    def hold_too(self: AppendBatcher, member_id: int, messages: list[Message], now: float) -> None:
+        if member_id in self._held:
+            self._held[member_id].messages += messages
+        else:
+            send(self, member_id, messages, now)
+
+    patch.setattr(AppendBatcher, "_send_in_order", hold_too)
