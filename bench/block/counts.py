@@ -68,9 +68,11 @@ def measure(cluster: BenchmarkCluster, place: str, options: argparse.Namespace, 
     names = cluster.processes()
     idle = proc_stats.read(names)
     run()
-    used = {known: (usage - idle[known]).cpu for known, usage in proc_stats.read(names).items() if known in idle}
-    busiest = sorted(used, key=used.__getitem__, reverse=True)
-    pids = {"data process": next(known.pid for known in busiest if names[known] == "volume")}
+    used = {known: usage - idle[known] for known, usage in proc_stats.read(names).items() if known in idle}
+    busiest = sorted(used, key=lambda known: used[known].cpu, reverse=True)
+    # A warm spare that is starting can use more CPU time than the data process, but it rarely sleeps.
+    data_process = max((known for known in used if names[known] == "volume"), key=lambda known: used[known].voluntary)
+    pids = {"data process": data_process.pid}
     chunkservers = [known.pid for known in busiest if names[known].startswith("chunkserver")]
     pids.update(zip(("leader", "follower 1", "follower 2"), chunkservers, strict=True))
 
