@@ -39,6 +39,7 @@ from tests.simulation.fs.maintenance_races import MaintenanceRaceWorkload
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.quotas import QuotaWorkload
+from tests.simulation.fs.recalled_lease import RecalledLeaseWorkload
 from tests.simulation.fs.several_stores import SeveralStores
 from tests.simulation.fs.snapshots import SnapshotWorkload
 from tests.simulation.fs.space import orphaned_objects
@@ -69,6 +70,7 @@ _WORKLOADS = {
     "coherence races": CoherenceRaceWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
+    "recalled lease": RecalledLeaseWorkload,
     "stale lease": StaleLeaseWorkload,
     "stale read lease": StaleReadLeaseWorkload,
     "maintenance races": MaintenanceRaceWorkload,
@@ -564,7 +566,8 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
     - "snapshots": snapshots are taken, restored and deleted while the mounts write.
     - "stores": stores are added and drained, and unchanged files move to a cold store.
-    - "stale lease", "stale read lease", "maintenance races", "coherence races": the scenario in the module of that name
+    - "recalled lease", "stale lease", "stale read lease", "maintenance races", "coherence races": the scenario in the
+      module of that name
       runs first.
 
     With every fourth seed above FIXED_SEEDS, the file system is encrypted and its master key is rotated.

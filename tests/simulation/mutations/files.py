@@ -222,7 +222,7 @@ def queries_do_not_recall_leases(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Partition, "_check_lease", under_another)
 
 
-@mutation("A recalled lease is released without sending the rest of its journal", FILES)
+@mutation("A recalled lease is released without sending the rest of its journal", FILES, "recalled lease")
 def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
     original = HeldLease.end
 

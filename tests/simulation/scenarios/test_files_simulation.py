@@ -341,6 +341,10 @@ def test_mount_that_is_cut_off_does_not_answer_from_an_expired_lease() -> None:
     simulation.run(1, focus="stale lease")
 
 
+def test_recalled_lease_sends_the_rest_of_its_journal() -> None:
+    simulation.run(2, focus="recalled lease")
+
+
 def test_mount_that_is_cut_off_does_not_answer_from_an_expired_read_lease() -> None:
     simulation.run(1, focus="stale read lease")
 

@@ -32,6 +32,7 @@ _MAX_CACHED_CHUNKS: Final = 256
 """The maximum number of chunks whose slices are cached for one file."""
 _MAX_CONCURRENT_FETCHES: Final = 16
 """The maximum number of slices that one read fetches concurrently."""
+_OUTDATED_REPLY_PAUSE_SECONDS: Final = 0.05
 _MAX_READ_AHEAD_BYTES: Final = 4 * OBJECT_SIZE
 """The read-ahead limit in bytes. Below it, the window is four times what has been read sequentially."""
 
@@ -239,6 +240,10 @@ class ContentReader:
                 reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.last_seq))
                 self.update_inode(reply.inode)
                 chunk.add_page(reply)
+                if 0 <= chunk.version < known.version:
+                    # `known` includes changes that were lost, and the metaserver has yet to raise the version. A
+                    # cached reply arrives without any wait, so without this pause the loop would block the mount.
+                    await asyncio.sleep(_OUTDATED_REPLY_PAUSE_SECONDS)
             return chunk.extents
 
     async def next_data(self, offset: int) -> int:
