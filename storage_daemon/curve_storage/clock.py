@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Protocol
+
+# Unlike `time.monotonic`, Linux's boot clock keeps running while the machine is suspended, so that leases expire.
+_monotonic = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 
 
 class Clock(Protocol):
@@ -19,10 +23,10 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The operating system's clock."""
+    """The operating system's clock. Its monotonic time is not comparable with that of an event loop."""
 
     # These are not wrapped in methods, because the data path reads the time several times for each request.
-    monotonic = staticmethod(time.monotonic)
+    monotonic = staticmethod(_monotonic)
     wall = staticmethod(time.time)
 
 

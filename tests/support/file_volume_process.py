@@ -3,7 +3,7 @@
 It takes the arguments of `curve-volume`. The volume with ID N is the file N in a directory. The directory and the
 delay of each read and write are passed in environment variables, which the volume host hands on to its children.
 While the directory contains a file named `unreachable`, writes hang as they do without a network.
-A file named `properties` holds the properties of all volumes as JSON.
+A file named `properties` holds the properties of all volumes as JSON. The process writes its zone, if any, to `zone`.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class RemoteFileDevice(FileDevice):
 class FileVolumeProcess(VolumeProcess):
     async def _open_device(self) -> BlockDevice:
         path = Path(os.environ[_DIRECTORY], str(self._arguments.volume_id))
+        if self._arguments.zone:
+            path.with_name("zone").write_text(self._arguments.zone)
         return RemoteFileDevice(path, read_only=self._arguments.read_only, delay=float(os.environ[_DELAY]))
 
 

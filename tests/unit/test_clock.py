@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import runpy
+import time
+
 import pytest
 
+from curve_storage import clock as clock_module
 from curve_storage.clock import ManualClock, seconds_to_next_tick
 from curve_storage.model.cluster_clock import ClusterClock
 
@@ -15,6 +19,19 @@ from curve_storage.model.cluster_clock import ClusterClock
 )
 def test_wait_ends_at_the_next_multiple_of_the_interval(now: float, wait: float) -> None:
     assert seconds_to_next_tick(2.0, now) == pytest.approx(wait)
+
+
+def test_system_clock_counts_the_time_for_which_the_machine_was_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a lease would still be trusted after another node has taken over."""
+    suspended = 0.0
+    real = time.clock_gettime
+    monkeypatch.setattr(
+        time, "clock_gettime", lambda kind: real(kind) + (suspended if kind == time.CLOCK_BOOTTIME else 0)
+    )
+    clock = runpy.run_path(clock_module.__file__)["SystemClock"]()
+    before = clock.monotonic()
+    suspended = 3600.0
+    assert clock.monotonic() - before >= suspended
 
 
 def test_cluster_clock_follows_the_mds_time() -> None:

@@ -38,8 +38,8 @@ class Cluster:
         Args:
             deadline: The default timeout of MDS calls, in seconds.
             host: This machine's ID, by which the MDS distinguishes it from another machine with the same node name.
-            node: The name of this node. With it, volumes are read from the nearest replica. No other process may then
-                write to a volume in the same epoch while this one reads it (see `block.client.nearest_reads`).
+            node: The name of this node. With it, volumes are read from the nearest replica. No other process with the
+                same `host` may then write to a volume while this one reads it (see `block.client.nearest_reads`).
             zone: The zone of this node, if it is known.
         """
         self.config = config

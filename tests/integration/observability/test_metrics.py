@@ -21,6 +21,7 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_csi.recovery.claim_labels import ClaimLabeler
 from curve_kube.objects.storage import PersistentVolume
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.routing import DISTANCES
 from curve_storage.units import GiB, MiB
 from testkit.docs.documents import ROOT
 from testkit.playground.fs_cluster import read_metric, read_samples
@@ -101,6 +102,8 @@ def test_volume_series_follow_the_claim_and_stay_within_budget(site: Site) -> No
         with block_load(Path(site.curve("volume", "attach", path).stdout.strip()), pause=0):
             until(lambda: read("volumehost", "curve_volume_throttled_seconds_total", **claim("first")))
             until(lambda: read("volumehost", "curve_volume_bytes_total", operation="write", **claim("first")))
+            by_distance = "curve_volume_replica_read_bytes_total"
+            until(lambda: {each.labels["distance"] for each in series() if each.name == by_distance} == set(DISTANCES))
         assert claim_names() == {"first"}
         # A shared volume also has curve_volume_owner, a mounted one four for its usage, and one with snapshots two.
         assert 70 < len(series()) + 7 <= SERIES_BUDGET

@@ -83,7 +83,7 @@ async def staging(make_node: Callable[..., Any], tmp_path: Path) -> AsyncIterato
     for volume in (1, 2):
         node.create(volume, 320 * MiB)
     host = VolumeHostClient(str(node.root / "host.sock"))
-    made = Staging(node, NodeService(host, FixedNodes({"n1": ""}), "n1", "test"), tmp_path / "staging")
+    made = Staging(node, NodeService(host, FixedNodes({"n1": "-z1"}), "n1", "test"), tmp_path / "staging")
     made.folder.mkdir()
     yield made
     for volume in (1, 2):
@@ -118,6 +118,13 @@ async def test_unstage_detaches_volume_despite_mount_copy_in_other_namespace(
     assert staging.attached() == []
     await staging.stage(1)
     assert (staging.path(1) / "data").read_text() == "kept"
+    await staging.unstage(1)
+
+
+async def test_zone_label_of_the_node_reaches_the_data_process(staging: Staging) -> None:
+    await staging.service.NodeGetInfo(csi.NodeGetInfoRequest(), None)
+    await staging.stage(1)
+    assert (staging.node.devices / "zone").read_text() == "-z1"
     await staging.unstage(1)
 
 

@@ -160,7 +160,7 @@ def test_fio_verifies_data_across_data_process_crashes_and_upgrade(node: Node, t
     node.detach(attachment.volume_id)
 
 
-def test_device_recovers_after_second_writer_opens_volume_at_same_epoch(node: Node) -> None:
+def test_device_recovers_after_writer_without_machine_id_opens_volume(node: Node) -> None:
     """The device pauses and then continues without an I/O error."""
     attachment = node.attach("/disputed")
     direct_write(attachment.device, 0, 1)

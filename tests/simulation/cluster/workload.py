@@ -234,7 +234,7 @@ class Node(ClientMachine):
 
     def cluster(self, process: Process) -> Cluster:
         node = process.name.replace("node", "cs") if self.world.nearest_reads else ""
-        return Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0, node=node)
+        return Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0, host=node, node=node)
 
     def tell(self) -> None:
         """Notify the node that another volume was attached to it."""

@@ -14,6 +14,7 @@ from curve_storage.block.client import read_index
 from curve_storage.block.client.nearest_reads import NearestReads
 from curve_storage.block.client.read_index import ReadIndex
 from curve_storage.consensus.host.raft_host import RaftHost
+from curve_storage.mds.volumes import opening
 from tests.simulation.mutations.registry import CLUSTERS, NEAREST_READS, mutation
 
 
@@ -72,6 +73,11 @@ def stamps_never_change(patch: pytest.MonkeyPatch) -> None:
 @mutation("A takeover does not wait for the previous writer's read lease", NEAREST_READS, "takeover")
 def takeovers_ignore_read_leases(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ReadLeases, "grant", lambda *_: None)
+
+
+@mutation("A writer without a machine ID shares the epoch of one that has a read lease", NEAREST_READS, "superseded")
+def unnamed_writers_share_epochs(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(opening, "_needs_new_epoch", lambda *_: False)
 
 
 @mutation("A client uses its read lease on a copyset for too long", NEAREST_READS, "takeover")

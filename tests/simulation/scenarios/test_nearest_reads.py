@@ -6,12 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import cycle
 from typing import Any
 
 import pytest
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.block.client.nearest_reads import MAX_ROUTE_AGE_SECONDS
+from curve_storage.block.client.replica_speed import MAX_AVOID_SECONDS
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
@@ -30,6 +33,7 @@ from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.world import KEYRING, MDS, StorageMachine
 
 LARGE = 64 * KiB
+HOST = "machine"
 
 
 class Site:
@@ -45,7 +49,11 @@ class Site:
         self.cluster = self.connect(node=self.near.process.name)
 
     def connect(self, **place: str) -> Cluster:
-        return Cluster(ClientConfig(mds=list(MDS)), clock=self.admin.process, deadline=5.0, **place)
+        return Cluster(ClientConfig(mds=list(MDS)), clock=self.admin.process, deadline=5.0, host=HOST, **place)
+
+    async def open_predecessor(self) -> BlockVolume:
+        """Open /v as an earlier data process on the same machine, whose writes may still be in flight."""
+        return await BlockVolume.open(self.connect(), path="/v", timeout=60)
 
     async def open(self, path: str = "/v", *, read_only: bool = False) -> BlockVolume:
         """Open a volume on the follower's node, and read from that follower, which gives a writer a new lease."""
@@ -79,6 +87,11 @@ class Site:
         await self.admin.call(self.admin.mds.namespace.AttachVolume, request)
         await self.admin.write("/v", f"{letter}...")
 
+    def replace_near_disk(self) -> None:
+        self.world.kill(self.near.process, power=True)
+        self.near.format()
+        self.near.process.start()
+
     def corrupt_first_block(self) -> None:
         disk = self.near.disk
         files = [file for name, file in disk.files(disk.root) if "/copysets/" in f"/{name}" and "/chunk_" in name]
@@ -92,7 +105,10 @@ class Site:
 
 def on_site(scenario: Callable[[Site], Awaitable[None]]) -> Callable[[], None]:
     async def run(admin: Administrator) -> None:
+        # With this, opening the volume on the site keeps the epoch, which the readers of other clients need.
+        admin.connection.host = HOST
         await admin.create("/v", "aa..")
+        admin.connection.host = ""
         # Takeovers wait for the leases of a former leader only shortly after an election.
         await asyncio.sleep(2 * LEASE_EXPIRY_SECONDS)
         await scenario(Site(admin))
@@ -153,7 +169,7 @@ async def test_write_with_a_ticket_is_read_back_although_the_near_replica_lags(s
 
 @on_site
 async def test_late_write_of_a_crashed_process_does_not_disappear_once_it_was_read(site: Site) -> None:
-    predecessor = await site.admin.open("/v")
+    predecessor = await site.open_predecessor()
     device = await site.open()
     await site.pause_applying(site.near)
     await predecessor.write(BLOCK_SIZE, block("b"))
@@ -168,7 +184,7 @@ async def test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros(s
     device = await site.open()
     await site.pause_applying(site.near)
     # Like a restore, this allocates and fills a segment without fencing the client's reads.
-    await site.admin.write("/v", "...b")
+    await (await site.open_predecessor()).write(GiB, block("b"))
     assert await read(device, GiB) == "b"
 
 
@@ -176,7 +192,7 @@ async def test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros(s
 async def test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned(site: Site) -> None:
     at_leader = await site.admin.open("/v", read_only=True)
     # A client reads the blocks that it is writing itself at the leader.
-    predecessor = await site.admin.open("/v")
+    predecessor = await site.open_predecessor()
     device = await site.open()
     await site.pause_applying(site.leader)
     writing = asyncio.ensure_future(predecessor.write(0, block("b")))
@@ -232,7 +248,7 @@ def test_write_in_flight_does_not_disappear_once_another_client_has_read_it(is_b
 
 @on_site
 async def test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time(site: Site) -> None:
-    predecessor = await site.admin.open("/v")
+    predecessor = await site.open_predecessor()
     device = await site.open()
     await site.pause_applying(site.near)
     await predecessor.write(0, block("b"))
@@ -299,6 +315,62 @@ async def test_fenced_client_reads_nothing_old_from_a_replica_that_has_missed_th
 
 
 @on_site
+async def test_writer_that_another_supersedes_without_an_attachment_reads_nothing_old(site: Site) -> None:
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await site.admin.write("/v", "b...")
+    await expect_fenced_or("b", device)
+
+
+@on_site
+async def test_superseded_writer_cannot_change_what_its_successor_reads_under_a_lease(site: Site) -> None:
+    superseded = await site.admin.open("/v")
+    await site.open()
+    with pytest.raises(Fenced):
+        await superseded.write(0, block("b"))
+
+
+@on_site
+async def test_writer_without_a_machine_id_relies_on_no_lease(site: Site) -> None:
+    site.cluster.host = ""
+    device = await site.open()
+    await site.pause_applying(site.near)
+    await site.admin.write("/v", "b...")
+    assert await read(device) == "b"
+
+
+@on_site
+async def test_reads_are_current_while_the_near_replica_is_removed_and_rebuilt(site: Site) -> None:
+    world = site.world
+    device = await site.open()
+    spare = StorageMachine(world, 4)
+    world.chunkservers.append(spare)
+    spare.process.start()
+
+    async def drain(source: StorageMachine) -> None:
+        await site.admin.until("all chunkservers serve", lambda: all(each.serving for each in world.chunkservers))
+        request = pb.SetChunkServerStateRequest(chunkserver_id=source.host.member_id, admin=pb.ADMIN_STATE_PENDING)
+        await site.admin.call(site.admin.mds.topology.SetChunkServerState, request)
+        for letter in cycle("bcdefg"):
+            await device.write(0, block(letter))
+            assert (await read(device, 0, LARGE), await read(device)) == (letter, letter)
+            if site.group not in source.server.copysets.by_group:
+                break
+            await asyncio.sleep(0.1)
+
+    await drain(site.near)
+    # This makes the client notice that the replica has gone.
+    await asyncio.sleep(MAX_AVOID_SECONDS)
+    assert await read(device, BLOCK_SIZE, LARGE) == "a"
+    site.replace_near_disk()
+    await drain(spare)
+    await asyncio.sleep(MAX_ROUTE_AGE_SECONDS)
+    await read(device)
+    await asyncio.sleep(1)
+    await site.expect_near_read(device)
+
+
+@on_site
 async def test_takeover_waits_for_a_lease_that_a_former_leader_has_granted(site: Site) -> None:
     device = await site.open()
     await site.pause_applying(site.near)
@@ -331,6 +403,7 @@ async def test_read_only_client_sees_each_write_of_another(site: Site) -> None:
 
 @on_site
 async def test_volumes_with_layers_are_read_on_the_node_even_after_a_repair(site: Site) -> None:
+    site.near.process.slow = 0.1
     admin = site.admin
     await admin.snapshot("/v@s")
     await admin.write("/v", ".b..")
@@ -365,6 +438,8 @@ def test_random_runs_with_faults_and_takeovers_are_linearizable(seed: int) -> No
 
 @on_site
 async def test_large_read_right_after_a_write_stays_on_the_node_and_waits_for_no_heartbeat(site: Site) -> None:
+    # An ordinary simulated disk sometimes takes as long as a heartbeat.
+    site.near.process.slow = 0.1
     device = await site.open()
     for letter in "bcdefghijk":
         await device.write(0, block(letter))
@@ -422,7 +497,7 @@ def test_allocating_a_segment_in_other_copysets_waits_for_no_lease(
         await admin.call(admin.mds.namespace.AttachVolume, request)
         await asyncio.sleep(2 * LEASE_EXPIRY_SECONDS)
         node = world.chunkservers[0].process.name
-        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=admin.process, deadline=5.0, node=node)
+        cluster = Cluster(ClientConfig(mds=list(MDS)), clock=admin.process, deadline=5.0, host=HOST, node=node)
         device = await BlockVolume.open(cluster, path="/v", timeout=60)
         for chunk in range(8):
             await device.read(chunk * CHUNK_SIZE, LARGE)
@@ -450,6 +525,31 @@ async def test_node_without_a_replica_reads_in_its_zone(site: Site) -> None:
     device = await BlockVolume.open(site.cluster, path="/v")
     assert await read(device, 0, LARGE) == "a"
     assert site.cluster.read_bytes_by_distance() == {"node": 0, "zone": LARGE, "remote": 0}
+
+
+@on_site
+async def test_zone_of_a_nodes_own_chunkserver_takes_precedence_over_its_label(site: Site) -> None:
+    label = site.far.process.name.replace("cs", "zone")
+    request = pb.GetCopysetsRequest(pool_id=1, node=site.near.process.name, zone=label)
+    (copyset,) = (await site.admin.call(site.admin.mds.topology.GetCopysets, request)).copysets
+    near = [member.chunkserver_id for member in copyset.members if member.same_node or member.same_zone]
+    assert near == [site.near.host.member_id]
+
+
+@on_site
+async def test_reads_return_to_the_node_after_its_disk_was_replaced(site: Site) -> None:
+    device = await site.open()
+    old_id = site.near.host.member_id
+    site.replace_near_disk()
+
+    def is_rebuilt() -> bool:
+        return old_id not in site.admin.tables.copysets[1, 1].members
+
+    await site.admin.until("the replica is rebuilt", is_rebuilt)
+    for _ in range(10):
+        assert await read(device, 0, LARGE) == "a"
+        await asyncio.sleep(1)
+    await site.expect_near_read(device)
 
 
 @pytest.mark.parametrize("fault", ["frozen", "dead", "lagging"])
@@ -490,6 +590,7 @@ CHECKS = {
     "forged index": test_clone_with_a_forged_index_cannot_read_what_was_later_written_to_its_source,
     "repair": test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time,
     "takeover": test_fenced_client_reads_nothing_old_from_a_replica_that_has_missed_the_fence,
+    "superseded": test_writer_that_another_supersedes_without_an_attachment_reads_nothing_old,
     "new leader": test_takeover_waits_for_a_lease_that_a_former_leader_has_granted,
     "read-only": test_read_only_client_sees_each_write_of_another,
     "read after write": test_large_read_right_after_a_write_stays_on_the_node_and_waits_for_no_heartbeat,

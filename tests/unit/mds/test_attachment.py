@@ -421,11 +421,18 @@ async def test_machine_can_reopen_with_original_attach_epoch(pooled: Cluster) ->
     assert (await open_(pooled, "/a", epoch=again.epoch, host="machine-1")).session.epoch == again.epoch
 
 
-async def test_open_without_machine_id_keeps_epoch(pooled: Cluster) -> None:
+async def test_writer_without_machine_id_gets_its_own_epoch_but_replaces_no_machine(
+    pooled: Cluster,
+) -> None:
+    """The machine may have a read lease, for which only a new epoch waits."""
     await pooled.term.namespace.create_volume("/a", GiB)
     epoch = (await attach(pooled, "/a", "node-2")).epoch
-    for host in ("", "machine-1", "", "machine-1"):
-        assert (await open_(pooled, "/a", epoch=epoch, host=host)).session.epoch == epoch
+    seen = []
+    for host in ("", "", "machine-1", "machine-1", "", "", "machine-1"):
+        seen.append((await open_(pooled, "/a", epoch=epoch, host=host)).session.epoch)
+        await pooled.lead()
+    assert epoch == seen[0] == seen[1] < seen[2] == seen[3] < seen[4] == seen[5] < seen[6]
+    assert (await open_(pooled, "/a", epoch=epoch, write=False)).session.epoch == seen[6]
 
 
 async def test_write_token_is_not_valid_after_attach_to_another_node(pooled: Cluster) -> None:

@@ -29,9 +29,9 @@ leader, and the index is renewed in the background. A client without a read leas
 only its large reads go to the nearest replica. That is the case for read-only and shared volumes.
 
 Requests identify the writer, so that a fenced one is rejected: the *epoch* rises when the volume is attached to another
-node, and the *generation* when it is opened for writing within an epoch. A read lease protects against other nodes, not
-against another process with the same epoch. The volume host lets only one process at a time serve a volume, and its
-data processes are the only clients that give their `Cluster` a node.
+node, and the *generation* when it is opened for writing within an epoch. A read lease protects only against later
+epochs. That suffices for a client with a machine ID: the MDS gives every writer without that ID a new epoch, and on the
+machine itself, the volume host lets only one process at a time serve a volume. Other clients get no lease.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ LARGE_READ_BYTES: Final = 32 * KiB
 """The length from which a read waits for a read index, to keep its data off the network."""
 TIMEOUT_SECONDS: Final = 0.2
 """How long the nearest replica has for a small read. A large one gets a second more for each 4 MiB."""
+MAX_ROUTE_AGE_SECONDS: Final = 60.0
+"""How often reads fetch the members of a copyset again, after its nearby replica has been removed."""
 _BYTES_PER_EXTRA_SECOND: Final = 4 * MiB
 _MAX_ATTEMPTS: Final = 2
 """The attempts of a large read at the nearest replica. The first one may only learn its stamp."""
@@ -110,7 +112,7 @@ class NearestReads:
         self._monotonic = cluster.clock.monotonic
         self._read_bytes = cluster.read_bytes
         self._is_enabled = bool(cluster.node)
-        self._wants_lease = not session.read_only and not session.shared_node
+        self._wants_lease = bool(cluster.host) and not session.read_only and not session.shared_node
         # These two are by Raft group.
         self._indexes: dict[int, ReadIndex] = {}
         self._queued: dict[int, _NearBatch] = {}
@@ -287,13 +289,20 @@ class NearestReads:
     def _choose_replica(self, route: Route, now: float) -> ReadIndex | None:
         """Return the read index for the copyset's nearest replica, or None if reads should go to the leader."""
         member_id = route.nearer_than_leader()
-        if not member_id or self._calls.fatal_error is not None:
+        if self._calls.fatal_error is not None:
+            return None
+        if not member_id:
+            # No request fails when a replica returns to this node, so nothing else would reveal it.
+            has_lost_near_replica = not route.near and route.group in self._indexes
+            if has_lost_near_replica and now - route.refreshed_at > MAX_ROUTE_AGE_SECONDS:
+                self._calls.refresh_route(route)
             return None
         address = route.members[member_id]
         if self._speed_of(address).is_avoided(now):
             return None
         index = self._indexes.get(route.group)
-        if index is None or index.address != address:
+        # A chunkserver whose disk was replaced has a new ID, but may have its old address.
+        if index is None or index.member_id != member_id or index.address != address:
             index = self._indexes[route.group] = ReadIndex(member_id, address, 0)
         return index
 

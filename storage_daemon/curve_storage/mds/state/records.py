@@ -168,6 +168,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         fenced_epoch: The epoch that every copyset with a segment of the volume is known to have committed.
         generation: Increases each time the volume is opened for writing. It is 0 at the start of an epoch.
         hosts: The machines that have written to the volume during this attachment, with the current one last.
+        has_unnamed_writer: A client without a machine ID has opened the volume for writing after the last of `hosts`.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
 
     For example, machines A and B have the same node name (real epochs and generations rise in larger steps):
@@ -216,6 +217,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     read_only_attach: bool = False
     shared: dict[str, SharedAttachment] = {}
     hosts: tuple[str, ...] = ()
+    has_unnamed_writer: bool = False
     attach_epoch: int = 0
     labels: dict[str, str] = {}
     iops: int = 0

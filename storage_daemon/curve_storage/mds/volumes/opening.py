@@ -17,6 +17,10 @@ writes to it. Machine B then opens it. Now the epoch is 6, `attach_epoch` is 5, 
     not named  5         refused, because the client could be A
     B          4         refused, because that is from an earlier attachment
 
+All writers of one epoch have the same host, or all have none. Only a new epoch waits for the read leases of the earlier
+writer (see `wire.replica_reads`), which would otherwise keep reading old data. A client without a host therefore begins
+one too. It does not replace the machine, which may take the volume back with a further epoch.
+
 A *shared* volume is attached to several nodes. Only its *owner*, the machine that has last acquired it, may write.
 """
 
@@ -110,9 +114,8 @@ class VolumeOpener:
             if shared_node in entry.shared and not entry.shared[shared_node].opened:
                 entry = sharing.with_opened(entry, shared_node)
                 await self._context.state.commit(entry)
-            current_writer = entry.hosts[-1] if entry.hosts else ""
-            if write and host and host != current_writer:
-                entry = await self._switch_host(entry, host)
+            if write:
+                entry = await self._record_writer(entry, host)
             entry = await self._attachments.fence(entry, timeout)
             entry, session = await self._sessions.open(
                 entry, write=write, client=client, opener=opener, attempt=attempt
@@ -134,20 +137,23 @@ class VolumeOpener:
                 "`curve volume release` and attach it",
             )
         is_from_this_attachment = 0 < entry.attach_epoch <= epoch < entry.epoch
-        may_be_replaced = not host and bool(entry.hosts)
+        may_be_replaced = not host and len(entry.hosts) > 1
         if epoch == 0 or (is_from_this_attachment and not may_be_replaced):
             return
         self._attachments.check_epoch(entry, epoch)
 
-    async def _switch_host(self, entry: EntryRecord, host: str) -> EntryRecord:
-        """Record `host` as the writing machine, and start a new epoch if another machine was writing before."""
-        hosts = (*(each for each in entry.hosts if each != host), host)[-_MAX_REMEMBERED_HOSTS:]
-        if not entry.hosts:
+    async def _record_writer(self, entry: EntryRecord, host: str) -> EntryRecord:
+        """Record the writer's machine, or "" if it has none. Start a new epoch if the previous writer had another."""
+        needs_new_epoch = _needs_new_epoch(entry, host)
+        hosts = entry.hosts
+        if host:
+            hosts = (*(each for each in hosts if each != host), host)[-_MAX_REMEMBERED_HOSTS:]
+        entry = msgspec.structs.replace(entry, hosts=hosts, has_unnamed_writer=bool(hosts) and not host)
+        if not needs_new_epoch:
             # The caller commits this change together with the new session.
-            return msgspec.structs.replace(entry, hosts=hosts)
+            return entry
         entry = msgspec.structs.replace(
             entry,
-            hosts=hosts,
             attach_epoch=entry.attach_epoch or entry.epoch,
             epoch=self._context.next_epoch(entry.epoch),
             generation=0,  # This counts the opens for writing within an epoch.
@@ -178,6 +184,15 @@ class VolumeOpener:
             volume_scope(entry.id), epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
         )
         return OpenedVolume(entry, session, token, data_key)
+
+
+def _needs_new_epoch(entry: EntryRecord, host: str) -> bool:
+    """Return whether a writer on `host` replaces another machine, or would share its epoch with another host."""
+    last_machine = entry.hosts[-1] if entry.hosts else ""
+    if host and last_machine and host != last_machine:
+        return True
+    previous_host = "" if entry.has_unnamed_writer else last_machine
+    return entry.generation > 0 and host != previous_host
 
 
 def _check_may_write(entry: EntryRecord, *, shared_node: str, host: str, where: str) -> None:
