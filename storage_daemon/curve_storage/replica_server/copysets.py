@@ -127,8 +127,13 @@ class Copysets(Generic[MachineT]):
             raise loaded
         if loaded is not None:
             return loaded
-        _raise_if_marked_damaged(self.path(group))
-        return self._machines.load(self.path(group), group)
+        path = self.path(group)
+        _raise_if_marked_damaged(path)
+        machine = self._machines.load(path, group)
+        # The previous process may have been killed between renaming a checkpoint into place and syncing its name. The
+        # write-ahead log now discards the entries that the checkpoint includes, so it must survive a power failure.
+        fsync_directory(path)
+        return machine
 
     async def load(self, host: ConsensusHost) -> None:
         """Start every replica that the write-ahead log knows, and clean up incomplete ones. Raises OSError."""
@@ -224,6 +229,8 @@ class Copysets(Generic[MachineT]):
             base, _, suffix = directory.name.partition(".")
             if suffix and f".{suffix}" == READY:
                 complete(self.root / base)
+        # The previous process may have been killed before it had synced the renames of an installation.
+        fsync_directory(self.root)
         for directory in sorted(self.root.iterdir()):
             _, _, suffix = directory.name.partition(".")
             if f".{suffix}" in (INCOMING, OLD):

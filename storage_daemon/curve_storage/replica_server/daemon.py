@@ -17,7 +17,6 @@ import os
 import random
 import socket
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from prometheus_client.registry import Collector
@@ -49,6 +48,7 @@ from curve_storage.replica_server.leader_handover import LeaderHandover
 from curve_storage.replica_server.store import ReplicaStore
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.system.network import WILDCARD_HOSTS, join_address
+from curve_storage.system.thread_pool import FixedThreadPool
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.credentials import CredentialFiles
 from curve_storage.telemetry.http import HttpEndpoint
@@ -130,7 +130,7 @@ class ReplicaDaemon:
         )
         await http.start()
         self.closing.push_async_callback(http.stop)
-        self.io = ThreadPoolExecutor(_IO_THREADS, thread_name_prefix="io")
+        self.io = FixedThreadPool(_IO_THREADS, thread_name_prefix="io")
         """For fsync and blocking reads."""
         self.closing.callback(self.io.shutdown, wait=True, cancel_futures=True)
         self.mark = MetadataVersionFile(config.data / METADATA_MARK, self.io)

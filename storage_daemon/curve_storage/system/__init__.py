@@ -13,5 +13,6 @@
 - `mountinfo`: the kernel's mount table.
 - `native_threads`: a clean exit of a process that uses a native library with threads of its own.
 - `syscalls`: system calls that some builds of Python do not expose.
+- `thread_pool`: a pool whose threads are all started in advance.
 - `network`: addresses and listening sockets for both IPv4 and IPv6.
 """

@@ -6,6 +6,7 @@ length and CRC32C (little-endian u32 each), and the body.
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 from struct import Struct
@@ -20,10 +21,19 @@ _HEADER = Struct("<8sII")
 
 
 def fsync_directory(path: Path | str) -> None:
-    """Make the entries of the directory `path` durable. Raises OSError."""
+    """Make the entries of the directory `path` durable.
+
+    Raises:
+        OSError: The directory cannot be opened or synced. A sync that fails for lack of space is reported as EIO, with
+            the original error as the cause. Callers retry after ENOSPC, and a second sync would wrongly succeed.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise OSError(errno.EIO, f"cannot sync the directory: {error.strerror}", str(path)) from error
+        raise
     finally:
         os.close(descriptor)
 

@@ -317,7 +317,8 @@ def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool =
     if file is not None:
         data = file.read_blocking(0, SPAN * BLOCK_SIZE)
         bad = file.find_bad_blocks(0, data)
-    # A torn header proves nothing about blocks that were never written: those may have to be fetched from a peer.
+    # The simulated disk tears even single sectors, and so can destroy a header together with its backup. Blocks that
+    # were never written must then be fetched from a peer.
     lost = [block for block in bad if (chunk, block) in state.blocks]
     if lost and not may_be_bad:
         return f"blocks {lost} are bad"

@@ -11,7 +11,7 @@ from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, 
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.file_opener import FileOpener
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
-from curve_storage.block.chunkserver.disk import writeback
+from curve_storage.block.chunkserver.disk import chunk_file, writeback
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
 from curve_storage.consensus.wal.appender import WalBatch
@@ -191,6 +191,12 @@ def replaced_files_without_a_sync_of_the_directory(patch: pytest.MonkeyPatch) ->
 def installed_snapshots_without_a_sync_of_the_directory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(raft_snapshot_space, "fsync_directory", lambda path: None)
     patch.setattr(snapshot_install, "fsync_directory", lambda path: None)
+
+
+@mutation("A chunk's header has no backup that survives a torn write", OPEN_FILES, "torn header")
+def headers_have_no_backup(patch: pytest.MonkeyPatch) -> None:
+    original = chunk_file._header_page
+    patch.setattr(chunk_file, "_header_page", lambda header: original(header)[:1024].ljust(4096, b"\0"))
 
 
 @mutation("A snapshot's chunk files are not synced before it takes the replica's place", COPYSET)

@@ -267,6 +267,8 @@ def _patch(disk: SimOs, put: Callable[[Any, str, Any], None], *, previous: bool)
     for name, module in modules.items():
         if module.__dict__.get("ThreadPoolExecutor") is ThreadPoolExecutor:
             put(module, "ThreadPoolExecutor", SimExecutor)
+        if "FixedThreadPool" in module.__dict__:
+            put(module, "FixedThreadPool", SimExecutor)
         if name.endswith(".daemon") and "HttpEndpoint" in module.__dict__:
             put(module, "HttpEndpoint", SimHttp)
             put(module, "metrics", SimpleNamespace(registry=lambda: registry))

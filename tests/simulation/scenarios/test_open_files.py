@@ -8,12 +8,19 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver import daemon
-from curve_storage.block.chunkserver.copyset import chunk_directory
+from curve_storage.block.chunkserver.copyset import checkpoint, chunk_directory
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.consensus.api import CheckpointPolicy
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.replica_server.heartbeat import sender
+from curve_storage.units import BLOCK_SIZE
+from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.scripted import CHUNKS, Script, scripted
+from tests.simulation.runtime.file import SECTOR, File
 from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop
+
+_checkpoint = Copyset.checkpoint
 
 
 def keep_few_files_open(patch: pytest.MonkeyPatch) -> None:
@@ -68,7 +75,48 @@ def test_a_disk_whose_reads_hang_is_reported_as_failed(monkeypatch: pytest.Monke
         assert script.within(30, lambda: servers[leader].beat.disk is DiskState.ERROR)
 
 
+def test_unwritten_blocks_stay_readable_after_a_power_failure_tears_a_header_on_all_replicas() -> None:
+    async def scenario(admin: Administrator) -> None:
+        machines = admin.world.chunkservers
+
+        def chunk_files() -> list[File]:
+            disks = [machine.disk for machine in machines]
+            return [file for disk in disks for name, file in disk.files(disk.root) if "/chunk_" in name]
+
+        async def await_new_headers(old: bytes) -> bytes:
+            await admin.until("a checkpoint", lambda: all(file.durable.get(0, b"") != old for file in chunk_files()))
+            return chunk_files()[0].durable[0]
+
+        await admin.create("/v", "a...")
+        old = await await_new_headers(b"")
+        await admin.write("/v", ".b..")
+        new = await await_new_headers(old)
+        for machine in machines:
+            admin.world.kill(machine.process, power=True)
+        for file in chunk_files():
+            file.pages[0] = file.durable[0] = new[:SECTOR] + old[SECTOR:]
+        for machine in machines:
+            admin.world.scheduler.later(1.0, machine.process.start)
+        device = await admin.open("/v", read_only=True)
+        assert bytes(await device.read(0, 3 * BLOCK_SIZE)) == b"a" * BLOCK_SIZE + b"b" * BLOCK_SIZE + bytes(BLOCK_SIZE)
+
+    with pytest.MonkeyPatch.context() as patch:
+        # The log must keep the second write, as it does if the power fails during the checkpoint.
+        patch.setattr(Copyset, "checkpoint_policy", lambda _: CheckpointPolicy(1, 0.0))
+        patch.setattr(Copyset, "checkpoint", sync_without_recording)
+        run_scenario(scenario, copysets=1)
+
+
+async def sync_without_recording(copyset: Copyset) -> int:
+    """Take the first checkpoint that lists a chunk, and from then on only sync the chunk files."""
+    if not checkpoint.load(copyset.path).chunks:
+        return await _checkpoint(copyset)
+    await copyset.save_chunks()
+    return copyset.durable_index()
+
+
 CHECKS = {
+    "torn header": test_unwritten_blocks_stay_readable_after_a_power_failure_tears_a_header_on_all_replicas,
     "loop": test_no_replica_opens_a_chunk_file_on_its_event_loop,
     "hang": test_another_member_takes_over_from_a_leader_that_cannot_open_files,
 }

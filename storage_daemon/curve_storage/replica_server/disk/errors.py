@@ -19,6 +19,9 @@ def is_disk_fault(error: CurveError) -> bool:
     if not isinstance(error, DiskFailed):
         return False
     if isinstance(cause, OSError):
+        # `fsync_directory` wraps the error of a full disk.
+        if isinstance(cause.__cause__, OSError):
+            cause = cause.__cause__
         return cause.errno not in (*_NOT_THE_DISK, *NO_SPACE)
     # Any other exception as the cause is a bug.
     return cause is None

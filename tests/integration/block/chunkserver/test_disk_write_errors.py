@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
-from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset import commands, state_machine
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
 from curve_storage.block.chunkserver.copyset.raft_snapshot_source import CopysetSource
@@ -54,9 +54,9 @@ def failing(tmp_path: Path, real: SimpleNamespace) -> Iterator[Disk]:
     assert problems == []
 
 
-@pytest.mark.parametrize(("step", "blocks"), [("_sync_together", 1), ("_write_back", 64)])
+@pytest.mark.parametrize(("blocks", "recovers_before_sync"), [(1, False), (64, True)])
 async def test_checkpoint_fails_after_transient_write_error(
-    failing: Disk, monkeypatch: pytest.MonkeyPatch, step: str, blocks: int
+    failing: Disk, monkeypatch: pytest.MonkeyPatch, blocks: int, recovers_before_sync: bool
 ) -> None:
     """Otherwise the log would be truncated, losing this replica's only copy of acknowledged data.
 
@@ -86,16 +86,22 @@ async def test_checkpoint_fails_after_transient_write_error(
         copyset.apply(1, 1, commands.WRITE_PREFIX + meta.pack(), memoryview(b"a" * blocks * BLOCK_SIZE))
         copyset.flush_applied()
 
-        original = getattr(writeback, step)
+        fdatasync = os.fdatasync
 
-        def failing_for_a_moment(*arguments: Any) -> None:
+        def sync_healthy_disk(descriptor: int) -> None:
+            failing.send_command("ok")
+            fdatasync(descriptor)
+
+        async def failing_for_a_moment(*arguments: Any) -> None:
             failing.send_command("eio 1.0 write")
             try:
-                original(*arguments)
+                await writeback.sync_files(*arguments)
             finally:
-                assert failing.send_command("ok")["write"]
+                failing.send_command("ok")
 
-        monkeypatch.setattr(writeback, step, failing_for_a_moment)
+        monkeypatch.setattr(state_machine, "sync_files", failing_for_a_moment)
+        if recovers_before_sync:
+            monkeypatch.setattr(os, "fdatasync", sync_healthy_disk)
         with pytest.raises(DiskFailed):
             await copyset.checkpoint()
         assert copyset.durable_index() == 0

@@ -185,16 +185,41 @@ def test_all_blocks_marked_bad_stay_bad_after_reopen(tmp_path: Path) -> None:
     assert not again.is_blank
 
 
-def test_blocks_marked_bad_do_not_read_as_zeros_after_header_corruption(tmp_path: Path) -> None:
+@pytest.mark.parametrize("corrupt_backup", [[], [1024 + 100], [1536 + 100]])
+def test_blocks_marked_bad_do_not_read_as_zeros_after_header_corruption(
+    tmp_path: Path, corrupt_backup: list[int]
+) -> None:
     path = tmp_path / "chunk"
     chunk = fresh(path)
     chunk.mark_all_bad()
     chunk.flush()
+    for position in corrupt_backup:
+        spoil(path, position, b"\0")
     raw = path.read_bytes()[:HEADER_SIZE]
     for flipped in (0, 20, 100, 500, 561):
         spoil(path, flipped, bytes([raw[flipped] ^ 4]))
         assert ChunkFile.open(path, 1, 2).bad == set(range(BLOCKS))
         spoil(path, flipped, raw[flipped : flipped + 1])
+
+
+@pytest.mark.parametrize("new_sectors", range(16))
+def test_header_torn_between_any_sectors_affects_only_the_blocks_that_the_replay_rewrites(
+    tmp_path: Path, new_sectors: int
+) -> None:
+    path = tmp_path / "chunk"
+    chunk = fresh(path)
+    chunk.write(0, block(1))
+    chunk.mark_bad([7, BLOCKS - 7])
+    old = chunk.encode_head()
+    replayed = {1, BLOCKS - 1}
+    for number in replayed:
+        chunk.write(number * BLOCK_SIZE, block(2))
+    chunk.flush()
+    for sector in range(4):
+        if not new_sectors >> sector & 1:
+            spoil(path, sector * 512, old[sector * 512 : (sector + 1) * 512])
+    again = ChunkFile.open(path, 1, 2)
+    assert (again.bad - replayed, again.volume) == ({7, BLOCKS - 7}, 3)
 
 
 def test_a_blank_header_with_a_flipped_bit_is_still_blank(tmp_path: Path) -> None:

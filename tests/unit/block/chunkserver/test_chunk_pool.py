@@ -256,7 +256,7 @@ def test_pool_loses_no_files_when_rename_fails_with_enospc(
         pool.take(tmp_path / f"chunk{number}")
 
 
-@pytest.mark.parametrize("refused", ["pwrite", "fsync", "rename"])
+@pytest.mark.parametrize("refused", ["pwrite", "fdatasync", "rename"])
 def test_files_that_cannot_be_cleaned_are_tried_again(
     refused: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset import checkpoint
-from curve_storage.block.chunkserver.disk.chunk_file import HEADER_SIZE, ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import NewerVersion
 from curve_storage.system.atomic_file import add_checksum, verify_checksum
@@ -43,7 +43,7 @@ def test_chunk_of_an_unknown_format_is_not_taken_for_damaged(disk: Any, parts: S
     machine.flush_applied()
     chunk = machine.chunks.get(1)
     chunk.flush()
-    raw = bytearray(chunk.path.read_bytes()[:HEADER_SIZE])
+    raw = bytearray(chunk.path.read_bytes()[:1024])
     struct.pack_into("<H", raw, 8, 2)
     end = len(bytes(raw).rstrip(b"\0")) - 4
     struct.pack_into("<I", raw, end, crc32c(bytes(raw[:end])))

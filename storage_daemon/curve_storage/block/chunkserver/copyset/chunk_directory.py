@@ -207,11 +207,14 @@ class ChunkDirectory:
 
     def _on_opened(self, chunk_file: ChunkFile) -> None:
         self._opening.pop(chunk_file.id, None)
-        self.missing.on_opened(chunk_file)
+        has_fetched_blocks = self.missing.on_opened(chunk_file)
         self._chunks[chunk_file.id] = chunk_file
         self._files.add(self, chunk_file)
-        # Opening has recorded the bad blocks only in the header in memory, so the next checkpoint must write it.
-        if chunk_file.bad:
+        if has_fetched_blocks:
+            # The previous process may have been killed while they were only in the page cache.
+            self.mark_fetched(chunk_file)
+        elif chunk_file.bad:
+            # Opening has recorded the bad blocks only in the header in memory, so the next checkpoint must write it.
             self.mark_dirty(chunk_file)
 
     def owner(self, chunk: int, wait: bool = True) -> int:
@@ -252,6 +255,11 @@ class ChunkDirectory:
     def is_closed(self, chunk: int) -> bool:
         """Return whether the chunk has a file here that must be opened before it can be used."""
         return self._chunks.get(chunk) is None and chunk in self._chunks
+
+    @property
+    def must_wait_for_checkpoint(self) -> bool:
+        """Whether the chunkserver has so many dirty files that no more may be written. See `OpenFiles`."""
+        return self._files.is_exhausted
 
     def is_open(self, chunk: int) -> bool:
         return self._chunks.get(chunk) is not None

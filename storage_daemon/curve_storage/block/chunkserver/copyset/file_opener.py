@@ -28,6 +28,7 @@ from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 SLOW_OPEN_SECONDS: Final = 3.0
+_POLL_SECONDS: Final = 0.1
 _MAX_FILES_AHEAD: Final = 16
 """How many files are opened for log entries at a time, unless a single entry needs more."""
 
@@ -63,6 +64,8 @@ class FileOpener:
             timer.cancel()
 
     def count_ready(self, entries: Sequence[LogEntry]) -> int:
+        if self._chunks.must_wait_for_checkpoint:
+            return 0
         count = 0
         for entry in entries:
             if self._closed_files(entry):
@@ -71,6 +74,8 @@ class FileOpener:
         return count
 
     def prefetch(self, entries: Sequence[LogEntry]) -> tuple[int, Coroutine[Any, Any, None]]:
+        if self._chunks.must_wait_for_checkpoint:
+            return 1, self._open_after_checkpoint(self._closed_files(entries[0]))
         files: set[int] = set()
         count = 0
         for entry in entries:
@@ -79,6 +84,16 @@ class FileOpener:
             files.update(self._closed_files(entry))
             count += 1
         return count, self.open(sorted(files))
+
+    async def _open_after_checkpoint(self, files: list[int]) -> None:
+        """Wait until a checkpoint has made room for more dirty files, and then open `files`."""
+        timer = _SlowOpenTimer(self._chunks.group, self._on_slow)
+        try:
+            while self._chunks.must_wait_for_checkpoint and not self._chunks.removed:
+                await asyncio.sleep(_POLL_SECONDS)
+        finally:
+            timer.cancel()
+        await self.open(files)
 
     def _closed_files(self, entry: LogEntry) -> list[int]:
         """Return the closed files that applying an entry would open. A file that is left out only costs time."""
@@ -137,5 +152,5 @@ def pass_leadership_on(host: ConsensusHost, group: int, attempt: int) -> None:
         log.warning(
             "the disk is taking too long to open a chunk file; transferring the copyset's leadership",
             group=group,
-            hint="Check for a hung or failing disk: see dmesg",
+            hint="Check for a full, hung or failing disk: see dmesg",
         )

@@ -92,8 +92,11 @@ class MissingData:
     def on_dropped(self, chunk: int, peer_index: int) -> None:
         self._unchanged_since[chunk] = peer_index
 
-    def on_opened(self, chunk: ChunkFile) -> None:
-        """Sort the bad blocks of a newly opened file into missing and corrupted ones. May raise DiskFailed."""
+    def on_opened(self, chunk: ChunkFile) -> bool:
+        """Sort the bad blocks of a newly opened file into missing and corrupted ones. May raise DiskFailed.
+
+        Return whether the file has blocks that were fetched after the last checkpoint.
+        """
         missing = block_bitmap.unpack(self.in_closed_files.pop(chunk.id, b""))
         for block in missing - chunk.bad:
             # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without
@@ -101,6 +104,7 @@ class MissingData:
             if chunk.find_bad_blocks(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
                 chunk.mark_bad([block])
         chunk.corrupted = chunk.bad - missing
+        return not missing <= chunk.bad
 
     def on_closed(self, chunk: ChunkFile) -> None:
         if chunk.bad:

@@ -27,16 +27,23 @@ class OpenFiles:
     1. At the limit, `is_crowded` asks for early checkpoints, which sync them in the background.
     2. At a quarter above the limit, each new file syncs and closes an old one. That blocks the event loop, but running
        out of descriptors would stop the chunkserver.
+    3. On a full file system, even that sync can be impossible. At about three quarters above the limit, `is_exhausted`
+       makes log entries wait until a checkpoint has succeeded.
     """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.is_crowded = False
         self._hard_limit = limit + limit // 4 + 1
+        self._exhausted_at = self._hard_limit + limit // 2 + 1
         self._queue: OrderedDict[ChunkFile, FileOwner] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._queue)
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.is_crowded and len(self._queue) >= self._exhausted_at
 
     def groups_with_bad_blocks(self) -> set[int]:
         """Return the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""

@@ -19,6 +19,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
@@ -28,6 +30,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import (
     prefetch_head,
 )
 from curve_storage.errors import NoSpace
+from curve_storage.replica_server.disk.errors import data_lost
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import CHUNK_SIZE
 
@@ -119,7 +122,8 @@ class ReceiverSpace:
                 if self._can_replace_early(chunk_id):
                     self._replace(chunk_id, name)
         if self._old_files:
-            await loop.run_in_executor(copyset.context.io, fsync_directory, copyset.path)
+            with self._failing_the_replica():
+                await loop.run_in_executor(copyset.context.io, fsync_directory, copyset.path)
             incoming.check_not_aborted()
             self._recycle_old_files()
         return len(self.replaced_early) > replaced_before
@@ -170,9 +174,22 @@ class ReceiverSpace:
 
     def on_abort(self) -> None:
         """Free the files that an interrupted `replace_early` has left. May raise OSError."""
-        if self._old_files:
-            fsync_directory(self._copyset.path)
+        # After a failed sync, the old files may still have the chunks' names on the disk, and must not be erased.
+        if self._old_files and self._copyset.chunks.sync_error is None:
+            with self._failing_the_replica():
+                fsync_directory(self._copyset.path)
             self._recycle_old_files()
+
+    @contextmanager
+    def _failing_the_replica(self) -> Iterator[None]:
+        """Stop the chunkserver if a sync of the replica's own directory fails. The next checkpoint would not notice."""
+        copyset = self._copyset
+        try:
+            yield
+        except OSError as error:
+            copyset.chunks.sync_error = error
+            copyset.context.on_failed(data_lost(error, copyset.path))
+            raise
 
     def _recycle_old_files(self) -> None:
         """Return the chunk files that received ones have replaced to the pool. Sync their directory first.

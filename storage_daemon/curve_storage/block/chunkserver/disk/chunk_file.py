@@ -3,7 +3,8 @@
 All integers are little-endian. The file offsets are:
 
     0      header page: magic, version, block count, group, chunk, volume, sn; a bitmap of the written blocks
-           (512 bytes); the CRC32C of all that; zeros
+           (512 bytes); the CRC32C of all that
+    1024   the header's backup: two sectors, each with the same fields, half of the bitmap, and its own CRC32C
     4096   table: the CRC32C (u32) of each of the 4096 blocks. 0 means none, so a checksum of 0 is stored as 1.
     20480  data
 
@@ -17,6 +18,10 @@ Data is written to the page cache immediately, but the header and the table (tog
 old and new pages, which the replay of the Raft log since the last checkpoint repairs before any request is served. A
 large write to unwritten blocks is synced before its log entry instead (see `payload_write`), and the replay sets its
 checksums.
+
+A disk writes only single sectors of 512 bytes atomically, and the header takes two. A power failure can therefore tear
+it, on all replicas at once, and nothing would then prove which blocks are unwritten. The backup is read in that case.
+Each of its sectors is valid by itself, whether it is old or new.
 """
 
 from __future__ import annotations
@@ -52,7 +57,9 @@ _HEADER: Final = Struct("<8sHHIQQQQ")  # magic, version, reserved, block count, 
 _BITMAP_SIZE: Final = BLOCKS // 8
 _CRC: Final = Struct("<I")
 _CRC_AT: Final = _HEADER.size + _BITMAP_SIZE
-_PADDING: Final = bytes(HEADER_SIZE - _CRC_AT - _CRC.size)
+_SECTOR_SIZE: Final = 512
+_BACKUP_AT: Final = 2 * _SECTOR_SIZE
+_HALF_BITMAP_SIZE: Final = _BITMAP_SIZE // 2
 _BLANK_TABLE: Final = bytes(TABLE_SIZE)
 _BLANK_BITMAP: Final = bytes(_BITMAP_SIZE)
 _IS_SET: Final = b"\0" + b"\1" * 255
@@ -204,15 +211,16 @@ class ChunkFile:
         raw = os.pread(self.fd, DATA_START, 0)
         raw += bytes(DATA_START - len(raw))
         self._raw_table[:] = raw[HEADER_SIZE:]
-        if _is_header_intact(raw, group, chunk):
-            _magic, _version, _reserved, _blocks, _group, _chunk, volume, sn = _HEADER.unpack_from(raw)
+        header = _read_header(raw, group, chunk)
+        if header:
+            _magic, _version, _reserved, _blocks, _group, _chunk, volume, sn = _HEADER.unpack_from(header)
             self.volume = volume
             self.sn = sn
-            self._bitmap[:] = raw[_HEADER.size : _CRC_AT]
+            self._bitmap[:] = header[_HEADER.size :]
             self.bad.update(self._inconsistent_blocks())
         elif not _is_blank_head(raw):
-            # The header is corrupt. Checksums still verify their blocks, but nothing proves that the other blocks are
-            # unwritten.
+            # The header and its backup are corrupt. Checksums still verify their blocks, but nothing proves that the
+            # other blocks are unwritten.
             self.bad.update(block for block in range(BLOCKS) if not self.table[block])
             self._bitmap[:] = _FULL_BITMAP
         for block in self.bad:
@@ -376,7 +384,7 @@ class ChunkFile:
         """Write the changed pages of the head to the page cache, for the caller to sync. May raise OSError."""
         header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, self.group, self.id, self.volume, self.sn) + self._bitmap
         if header != self._flushed_header:
-            self._write_head_part(header + _CRC.pack(crc32c(header)) + _PADDING, 0)
+            self._write_head_part(_header_page(header), 0)
             self._flushed_header = header
         changed = self._changed_pages
         if changed:
@@ -505,7 +513,22 @@ def head_from_checksums(group: int, chunk: int, volume: int, table: Sequence[int
 
 def _head(group: int, chunk: int, volume: int, sn: int, bitmap: Buffer, table: Buffer) -> bytes:
     header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, group, chunk, volume, sn) + bytes(bitmap)
-    return header + _CRC.pack(crc32c(header)) + _PADDING + bytes(table)
+    return _header_page(header) + bytes(table)
+
+
+def _header_page(header: bytes) -> bytes:
+    """Return the page that stores `header`, which consists of the fields and the bitmap, and its backup."""
+    fields = header[: _HEADER.size]
+    middle = _HEADER.size + _HALF_BITMAP_SIZE
+    return (
+        _with_checksum(header, _BACKUP_AT)
+        + _with_checksum(header[:middle], _SECTOR_SIZE)
+        + _with_checksum(fields + header[middle:], HEADER_SIZE - _BACKUP_AT - _SECTOR_SIZE)
+    )
+
+
+def _with_checksum(record: bytes, padded_size: int) -> bytes:
+    return (record + _CRC.pack(crc32c(record))).ljust(padded_size, b"\0")
 
 
 def prefetch_head(path: Path) -> None:
@@ -571,12 +594,28 @@ def _is_blank_head(raw: bytes) -> bool:
     return nonzero_header_bytes <= 1 and raw[HEADER_SIZE:] == _BLANK_TABLE
 
 
-def _is_header_intact(raw: bytes, group: int, chunk: int) -> bool:
-    """Return whether `raw` starts with a valid header for this chunk. Raise NewerVersion for a newer format."""
-    (checksum,) = _CRC.unpack_from(raw, _CRC_AT)
-    if checksum != crc32c(raw[:_CRC_AT]):
+def _read_header(raw: bytes, group: int, chunk: int) -> bytes:
+    """Return the fields and the bitmap from a head's header or else from its backup, or no bytes if both are invalid.
+
+    Raises:
+        NewerVersion: The file has a newer format.
+    """
+    if _is_record_intact(raw, 0, _CRC_AT, group, chunk):
+        return raw[:_CRC_AT]
+    size = _HEADER.size + _HALF_BITMAP_SIZE
+    first = _BACKUP_AT
+    second = first + _SECTOR_SIZE
+    if _is_record_intact(raw, first, size, group, chunk) and _is_record_intact(raw, second, size, group, chunk):
+        return raw[first : first + size] + raw[second + _HEADER.size : second + size]
+    return b""
+
+
+def _is_record_intact(raw: bytes, start: int, size: int, group: int, chunk: int) -> bool:
+    """Return whether `size` bytes at `start` match the checksum that follows them, and have this chunk's fields."""
+    (checksum,) = _CRC.unpack_from(raw, start + size)
+    if checksum != crc32c(raw[start : start + size]):
         return False
-    magic, version, _, blocks, its_group, its_chunk, _, _ = _HEADER.unpack_from(raw)
+    magic, version, _, blocks, its_group, its_chunk, _, _ = _HEADER.unpack_from(raw, start)
     if magic == MAGIC and version > VERSION:
         raise NewerVersion(
             f"chunk {chunk:016x} has format {version}, which is not known to this version",

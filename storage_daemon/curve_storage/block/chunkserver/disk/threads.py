@@ -8,6 +8,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from curve_storage.block.chunkserver.disk import writeback
+from curve_storage.system.thread_pool import FixedThreadPool
 
 READ_THREADS: Final = 32
 """How many reads of chunk data can be at the disk at once. A thread starts only when all others are busy."""
@@ -31,7 +32,7 @@ class DiskThreads:
     def __init__(self, shared: Executor | None = None) -> None:
         self.reads = shared or ThreadPoolExecutor(READ_THREADS, thread_name_prefix="read")
         self.opens = shared or ThreadPoolExecutor(OPEN_THREADS, thread_name_prefix="open")
-        self.syncs = shared or ThreadPoolExecutor(writeback.THREADS, thread_name_prefix="sync")
+        self.syncs = shared or FixedThreadPool(writeback.THREADS, thread_name_prefix="sync")
         # When each read in progress began, on the event loop's clock, oldest first.
         self._began: dict[Awaitable[object], float] = {}
 
