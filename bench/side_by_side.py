@@ -3,8 +3,9 @@
 All systems run in one sandbox and are measured alternately, so that changes in the machine's speed affect them equally.
 `curve` has the default configuration on Kubernetes: mutual TLS, tokens, loop devices, and file data on a replicated
 volume. `baseline` is an earlier commit in the same configuration. `curve-cleartext` has the TLS mode AuthenticateOnly,
-and runs only jobs with large requests. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file
-data on an S3 server. These two and the other systems run only the file jobs.
+and runs only jobs with large requests. `curve-multicore` has four processes for each disk, and runs only the jobs
+that have a goal for the busiest thread. `curve-encrypted` has an encrypted file system, and `curve-s3` keeps file data
+on an S3 server. These two and the other systems run only the file jobs.
 
 The file jobs and the volume jobs run one after the other on separate clusters, which halves the disk space that a run
 needs. `bench.harness.comparison` has the goals and the report. Curve's daemons run the packages on PYTHONPATH.
@@ -35,10 +36,11 @@ from bench.harness.steps import Meter, Step
 from bench.peers import ceph, files, gluster, seaweed
 from bench.peers.installation import install
 from curve_storage.crypto import keyring
+from curve_storage.playground.layout import LOG_SEGMENT
 from curve_storage.startup.tls_mode import TlsMode
 from curve_storage.units import GiB, MiB
 from testkit import sandbox
-from testkit.playground.cluster import benchmark_cluster, mark_of, progress, require, workspace
+from testkit.playground.cluster import LOG_SIZE, benchmark_cluster, mark_of, progress, require, workspace
 from testkit.playground.fs_cluster import is_listening, volume_store, wait_until
 from testkit.testcluster.paths import ClusterPaths
 
@@ -47,7 +49,7 @@ _PEERS: dict[str, type[ceph.Ceph | gluster.Gluster | seaweed.Seaweed]] = {
     "gluster": gluster.Gluster,
     "seaweedfs": seaweed.Seaweed,
 }
-SYSTEMS = ("baseline", "curve", "curve-cleartext", "curve-encrypted", "curve-s3", *_PEERS)
+SYSTEMS = ("baseline", "curve", "curve-cleartext", "curve-multicore", "curve-encrypted", "curve-s3", *_PEERS)
 JOBS = (*two_mount_jobs.JOBS, *volume_jobs.JOBS)
 _LARGE_FILE_JOBS = ("large_file", "four_large_files")
 _GROUPS = {
@@ -114,6 +116,8 @@ def jobs_of(name: str, options: argparse.Namespace) -> list[str]:
     elif name == "curve-cleartext":
         # Only its file jobs have goals, and the volumes of a third cluster would need much more space.
         runs = _LARGE_FILE_JOBS if "baseline" in options.systems else _GROUPS["large"]
+    elif name == "curve-multicore":
+        runs = ("writes_after_snapshot", "ten_volumes", "four_large_files")
     else:
         runs = list(two_mount_jobs.JOBS)
     return [job for job in options.jobs if job in runs]
@@ -131,15 +135,23 @@ def _tls_mode(name: str) -> TlsMode:
     return TlsMode.AUTHENTICATE_ONLY if name == "curve-cleartext" else TlsMode.ENCRYPT
 
 
+def _disk_processes(name: str, log_size: int) -> tuple[int, int]:
+    """Return a system's processes per disk, and the size of each one's WAL. Together, the WALs have `log_size`."""
+    count = comparison.MULTICORE_PROCESSES if name == "curve-multicore" else 1
+    return count, max(4 * LOG_SEGMENT, log_size // count)
+
+
 def _start_for_volumes(name: str, jobs: list[str], options: argparse.Namespace, stack: ExitStack) -> System:
     plan = volume_jobs.Plan(jobs, rounds=options.rounds, runtime=options.runtime, scale=options.volume_scale)
+    processes, log_size = _disk_processes(name, plan.log_size)
     cluster = stack.enter_context(
         benchmark_cluster(
             options.sandbox,
             lambda _text: None,
             disk_size=plan.disk_size,
             sparse=True,
-            log_size=plan.log_size,
+            log_size=log_size,
+            processes_per_disk=processes,
             tls=_tls_mode(name),
             environment=_environment(name, options) | volume_jobs.MDS_SETTINGS,
             suffix=f"-{name}",
@@ -162,11 +174,14 @@ def _start_for_files(name: str, jobs: list[str], options: argparse.Namespace, st
     keys = directory / "keys.json" if name == "curve-encrypted" else None
     if keys:
         keys.write_text(keyring.with_new_key(None, os.urandom(keyring.KEY_BYTES)).encode())
+    processes, log_size = _disk_processes(name, LOG_SIZE)
     cluster = stack.enter_context(
         benchmark_cluster(
             directory,
             lambda _text: None,
-            disk_size=store_size + _POOL_RESERVE,
+            disk_size=store_size + processes * _POOL_RESERVE,
+            log_size=log_size,
+            processes_per_disk=processes,
             metaservers=3,
             tls=_tls_mode(name),
             encryption_keys=keys,
@@ -299,7 +314,7 @@ def _report(rows: comparison.Rows, options: argparse.Namespace) -> None:
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.side_by_side", description=__doc__)
     parser.add_argument(
-        "--systems", type=output.subset_of(SYSTEMS), default=",".join(SYSTEMS[:3]), help=f"some of {', '.join(SYSTEMS)}"
+        "--systems", type=output.subset_of(SYSTEMS), default=",".join(SYSTEMS[:4]), help=f"some of {', '.join(SYSTEMS)}"
     )
     parser.add_argument(
         "--jobs",

@@ -827,6 +827,13 @@ spec:
                     x-kubernetes-list-map-keys:
                     - name
                     x-kubernetes-list-type: map
+                  processesPerDisk:
+                    default: 1
+                    description: Number of processes in each chunkserver's pod, so that a fast disk can use that
+                      many cores. It can only be increased, and does not apply to local pools
+                    maximum: 8
+                    minimum: 1
+                    type: integer
                   port:
                     default: 8200
                     maximum: 65535
@@ -914,6 +921,12 @@ spec:
                     || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
                     (!has(oldSelf.config) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|pool)$')
                     || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                - message: storage.processesPerDisk cannot decrease, because each process stores a part of the disk's
+                    data
+                  rule: self.processesPerDisk >= oldSelf.processesPerDisk
+                - message: storage.processesPerDisk above 1 needs pools with as many zones as replicas
+                  rule: 'self.processesPerDisk == 1 || self.pools.all(p, !has(p.zones) || p.zones >= (has(p.replicas)
+                    ? p.replicas : 3))'
               metaserver:
                 description: Metaservers for shared file systems. None run by default; {} enables them with default
                   settings

@@ -17,6 +17,8 @@ BASELINE_COMMIT = "cfbd9cc0"
 """The commit with which the goals compare the working tree."""
 NO_LOSS = 0.95
 """The lowest rate relative to the baseline for a step that has no higher goal."""
+MULTICORE_PROCESSES = 4
+"""The processes for each disk of the system `curve-multicore`."""
 _SPEEDUPS = {
     title("write_4k_qd1"): 1.3,
     volume_jobs.PGBENCH: 1.2,
@@ -117,7 +119,8 @@ def _busiest_thread_goals() -> Iterator[RatioGoal]:
     """Yield the goals for the thread that limits a volume, a disk and a file store on a machine with enough cores.
 
     Each of the three disks stores every MiB, and with ten volumes each leads a part of the copysets. The mounts do not
-    limit a file store, because each node has its own.
+    limit a file store, because each node has its own. With one process, a disk's thread handles every MiB, so these
+    goals are for the setting that a server with enough cores would have.
     """
     for what, step, kinds, limit in (
         ("volume", volume_jobs.NEW_WRITES, ("data process", "chunkservers"), 1 / 3),
@@ -125,8 +128,9 @@ def _busiest_thread_goals() -> Iterator[RatioGoal]:
         ("file store", two_mount_jobs.FOUR_WRITERS, ("object server", "chunkservers", "metaservers"), 1 / 4),
     ):
         keys = tuple(map(busiest, kinds))
-        ours, theirs = Figure(step, "curve", keys), Figure(step, "baseline", keys)
-        yield RatioGoal(f"Busiest thread of one {what} / baseline", ours, theirs, limit, at_most=True)
+        ours, theirs = Figure(step, "curve-multicore", keys), Figure(step, "baseline", keys)
+        name = f"Busiest thread of one {what}, {MULTICORE_PROCESSES} processes per disk / baseline"
+        yield RatioGoal(name, ours, theirs, limit, at_most=True)
 
 
 def goals_table(rows: Rows) -> Table:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
-from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
+from curve_storage.playground.processes import ProcessIdentity, command_line, find_marked, terminate
 from curve_storage.playground.state import Place
 from curve_storage.startup.tls_mode import TlsMode
 from testkit.playground import proc_stats
@@ -151,7 +151,12 @@ class BenchmarkCluster:
         """Return the name of each process. Data processes and their warm spares are all named "volume"."""
         state = self.playground.layout().state
         noted = {state.identity(name): name for name in state.processes}
-        return {known: noted.get(known, "volume") for known in self.playground.processes()}
+        # The processes that a chunkserver has forked have its command line, and get its name.
+        by_command = {tuple(command_line(known.pid)): name for known, name in noted.items() if known}
+        return {
+            known: noted.get(known) or by_command.get(tuple(command_line(known.pid)), "volume")
+            for known in self.playground.processes()
+        }
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that the running processes have used."""
@@ -175,6 +180,7 @@ def benchmark_cluster(
     environment: Mapping[str, str] | None = None,
     suffix: str = "",
     places: Mapping[str, Place] | None = None,
+    processes_per_disk: int = 1,
 ) -> Iterator[BenchmarkCluster]:
     """Run a healthy three-chunkserver cluster in `directory`/playground`suffix` for the duration of the block.
 
@@ -194,6 +200,7 @@ def benchmark_cluster(
         metaservers=metaservers,
         local_pools=local_pools,
         places=places,
+        processes_per_disk=processes_per_disk,
     )
     try:
         with _starting:

@@ -62,7 +62,7 @@ AREAS = {
         "unavailable_chunkservers",
         integration="block chaos playground/test_clone_space.py playground/test_corruption.py "
         "playground/test_crashes.py playground/test_faults.py playground/test_fencing.py playground/test_tenants.py "
-        "playground/test_tls_mode.py playground/test_*_volumes.py",
+        "playground/test_disk_processes.py playground/test_tls_mode.py playground/test_*_volumes.py",
     ),
     "charts": Area(unit="charts"),
     "cli": Area(unit="cli", integration="docs playground/test_cli.py playground/test_demo.py"),

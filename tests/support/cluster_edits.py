@@ -27,12 +27,14 @@ class Edit:
         value: The new value. A list is replaced as a whole.
         refused: Part of the expected rejection message, or "" if the change is accepted.
         why: The reason why an accepted change is safe.
+        revert_refused: Part of the rejection message for undoing an accepted change, or "" if that is accepted too.
     """
 
     field: str
     value: Any
     refused: str = ""
     why: str = ""
+    revert_refused: str = ""
 
     @property
     def base(self) -> dict[str, Any]:
@@ -117,6 +119,7 @@ EDITS = (
     ),
     *_safe("chunkservers report their address at every start, as they do after a change of their pod's",
            storage__port=8300),
+    Edit("storage.processesPerDisk", 2, why="the processes share the disk's space", revert_refused="cannot decrease"),
     *_safe("the worker has no state", metaserver__worker__resources={"requests": {"cpu": "1"}},
            metaserver__worker__placement=PLACEMENT, metaserver__worker__config={"log_level": "debug"},
            metaserver__worker__serviceAccountName="default"),

@@ -30,6 +30,7 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
+from curve_storage.model.disk_processes import MAX_PROCESSES
 from curve_storage.model.pool_names import DEFAULT_POOL
 
 DEFAULT_REPLICAS = 3
@@ -378,6 +379,15 @@ class Storage(Daemon):
                 "storage.config: a chunkserver's name, addresses, topology and data directory cannot change. Revert "
                 "the change",
             ),
+            rule(
+                "self.processesPerDisk >= oldSelf.processesPerDisk",
+                "storage.processesPerDisk cannot decrease, because each process stores a part of the disk's data",
+            ),
+            rule(
+                "self.processesPerDisk == 1 || self.pools.all(p, !has(p.zones) || "
+                f"p.zones >= (has(p.replicas) ? p.replicas : {DEFAULT_REPLICAS}))",
+                "storage.processesPerDisk above 1 needs pools with as many zones as replicas",
+            ),
         )
     )
     node_selector: dict[str, str] | None = Field(
@@ -397,6 +407,13 @@ class Storage(Daemon):
         max_length=16,
         description="Chunkservers on PersistentVolumeClaims, instead of on the disks of storage nodes",
         json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]},
+    )
+    processes_per_disk: int = Field(
+        default=1,
+        ge=1,
+        le=MAX_PROCESSES,
+        description="Number of processes in each chunkserver's pod, so that a fast disk can use that many cores. It "
+        "can only be increased, and does not apply to local pools",
     )
     port: PORT = 8200
     http_port: PORT = 8201

@@ -26,6 +26,7 @@ from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequ
 from curve_operator.model.spec_reader import SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.disk_set import DiskSet
 from curve_operator.planning.scale_in import plan_scale_in
+from curve_storage.model.disk_processes import data_ports
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.units import MiB, parse_size
 
@@ -33,6 +34,8 @@ NAME = "chunkserver"
 WIPE_OPTION = "--directory"
 """The option with which the wipe Job erases a directory of this component when the cluster is deleted."""
 REQUESTS = {"requests": {"cpu": "200m", "memory": "160Mi"}}
+"""The default resource requests of each process."""
+_MAX_PORT = 65535
 
 
 def daemons_of(settings: ClusterSettings) -> ReplicaServers:
@@ -47,6 +50,7 @@ def daemons_of(settings: ClusterSettings) -> ReplicaServers:
         storage.pods,
         REQUESTS,
         storage.wipe_devices,
+        storage.processes_per_disk,
     )
 
 
@@ -149,6 +153,8 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         )
     if storage.port == storage.http_port:
         reader.problems.append(f"storage.port and storage.httpPort are both {storage.port}: give two ports")
+    elif data_ports(storage.port, storage.http_port, storage.processes_per_disk)[-1] > _MAX_PORT:
+        reader.problems.append(f"storage.port {storage.port} leaves no port for each process: give a lower one")
     pools = _pools(reader, storage)
     disks = _disks(reader, "storage", storage.devices, storage.directories)
     requests = _requests(reader, storage, disks)
@@ -184,6 +190,7 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         pools=pools,
         pods=options_of(storage, reader.common, _config(reader, storage)),
         claim_sets=claim_sets,
+        processes_per_disk=storage.processes_per_disk,
     )
 
 
@@ -205,6 +212,8 @@ def _pools(reader: SpecReader, storage: Storage) -> dict[str, Pool]:
 def _config(reader: SpecReader, storage: Storage) -> dict[str, Any]:
     """Return the chunkservers' configuration keys that the spec sets. Those in `storage.config` take precedence."""
     config = reader.config("storage", storage.config)
+    if "processes" in config:
+        reader.problems.append("storage.config.processes would not open the pod's ports: use storage.processesPerDisk")
     if rate := storage.rebuild_bytes_per_second:
         if parse_size(rate) < MiB:
             reader.problems.append(f"storage.rebuildBytesPerSecond {rate} is too low: give at least 1Mi")

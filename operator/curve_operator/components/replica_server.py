@@ -16,6 +16,7 @@ reason why no healthy daemon may restart now, or "".
 
 from __future__ import annotations
 
+import string
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -34,6 +35,7 @@ from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
 from curve_operator.planning.rollout import has_same_template, plan_objects, plan_rollout
+from curve_storage.model.disk_processes import data_ports
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
 from curve_storage.startup.config import SOCKET_DIRECTORY
 
@@ -51,7 +53,8 @@ class ReplicaServers:
 
     Attributes:
         condition: The type of the condition that reports their readiness.
-        resources: The default resource requests.
+        resources: The default resource requests of each process.
+        processes: The number of processes for each disk that is not in a local pool.
     """
 
     settings: ClusterSettings
@@ -62,6 +65,7 @@ class ReplicaServers:
     pods: PodOptions
     resources: dict[str, Any]
     wipe_devices: bool = False
+    processes: int = 1
 
     def certificate(self) -> CertificateRequest:
         return CertificateRequest(
@@ -106,6 +110,8 @@ class ReplicaServers:
             config["chunk_files"] = {"size": slot.disk.size}
         elif slot.disk.percent:
             config["chunk_files"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_POOL_PERCENT)}%"}
+        if (processes := self._processes_of(slot)) > 1:
+            config["processes"] = processes
         config["tls"] = TLS
         return daemon_config.dump(daemon_config.merge(config, self.pods.config))
 
@@ -160,8 +166,9 @@ class ReplicaServers:
             command=serve,
             security=manifests.DEVICE_SECURITY_CONTEXT if device else security,
             mounts=mounts,
-            resources=self.pods.resources or self.resources,
+            resources=self.pods.resources or self._default_resources(slot),
             port=self.port,
+            further_ports=data_ports(self.port, self.http_port, self._processes_of(slot))[1:],
             http_port=self.http_port,
             device=device,
             path=slot.disk.path,
@@ -170,6 +177,14 @@ class ReplicaServers:
             keep=names.ARGOCD_ANNOTATIONS,
             sources=[*manifests.projected_sources(settings, slot.name, f"{role}.yaml", role), {"configMap": owner}],
         )
+
+    def _processes_of(self, slot: Slot) -> int:
+        return 1 if slot.is_local else self.processes
+
+    def _default_resources(self, slot: Slot) -> dict[str, Any]:
+        count = self._processes_of(slot)
+        requests = {name: _multiply(quantity, count) for name, quantity in self.resources["requests"].items()}
+        return {**self.resources, "requests": requests}
 
     def _scheduling(self, slot: Slot) -> tuple[PodOptions, dict[str, Any]]:
         """Return the pod options and the affinity that keep a daemon's pod in its failure domain."""
@@ -288,6 +303,14 @@ class ReplicaServers:
         compromised = observed.compromised_nodes(self.settings.credentials)
         daemons = (*observed.existing("chunkserver"), *observed.existing("metaserver"))
         return any(daemon.node in compromised for daemon in daemons)
+
+
+def _multiply(quantity: str, factor: int) -> str:
+    """Multiply a whole number with a unit, such as "160Mi". 1000m becomes 1, as Kubernetes stores it."""
+    digits = quantity.rstrip(string.ascii_letters)
+    number = int(digits) * factor
+    unit = quantity.removeprefix(digits)
+    return str(number // 1000) if unit == "m" and number % 1000 == 0 else f"{number}{unit}"
 
 
 def _find_health_problem(mds: MdsView) -> str:

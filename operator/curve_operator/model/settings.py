@@ -119,6 +119,7 @@ class StorageSettings:
     pods: PodOptions
     enabled: bool = True
     claim_sets: tuple[VolumeClaimSet, ...] = ()
+    processes_per_disk: int = 1
 
     @property
     def has_nodes(self) -> bool:

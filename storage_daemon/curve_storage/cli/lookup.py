@@ -53,7 +53,7 @@ async def find_chunkserver(client: MdsClient, text: str) -> mds_pb2.ChunkServer:
     """
     reply: mds_pb2.ListChunkServersReply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest())
     if text.isdecimal():
-        found = [each for each in reply.chunkservers if each.id == int(text)]
+        found = [each for each in reply.chunkservers if int(text) in (each.id, *each.process_ids)]
     else:
         in_use = (each for each in reply.chunkservers if each.admin != mds_pb2.ADMIN_STATE_RETIRED)
         found = [each for each in in_use if text and text in (each.address, each.server)]

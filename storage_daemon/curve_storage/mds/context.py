@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -16,7 +16,7 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.master_keys import MasterKeys
 from curve_storage.mds.state.cluster_state import ClusterState
 from curve_storage.mds.state.locks import KeyedLocks
-from curve_storage.mds.state.records import EntryRecord, PoolRecord
+from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view import local_disks
 from curve_storage.mds.view.builder import RETIRED
@@ -142,6 +142,11 @@ class MdsContext:
     def members_of_pool(self, pool: PoolRecord) -> list[int]:
         """Return the IDs of the chunkservers that hold copysets of the pool."""
         return sorted(self.tables.members_in.get(pool.id, ()))
+
+    def total_usage(self, processes: Iterable[ChunkServerRecord]) -> tuple[int, int]:
+        """Return the (capacity, used) bytes of a disk's processes together."""
+        usages = [self.disk_usage(each.id) for each in processes]
+        return sum(capacity for capacity, _ in usages), sum(used for _, used in usages)
 
     def disk_usage(self, chunkserver: int) -> tuple[int, int]:
         """Return a chunkserver's (capacity, used) bytes from its last heartbeat.

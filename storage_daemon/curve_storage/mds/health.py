@@ -32,6 +32,7 @@ from curve_storage.mds.health_checks.reason import (
     join_truncated,
     list_copysets,
     local_pool_id,
+    merge_by_disk,
 )
 from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volumes
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
@@ -133,7 +134,7 @@ class ClusterHealth:
             *_check_keys(context),
         ]
         reasons += _check_restore(context)
-        return sorted(reasons, key=lambda reason: not reason.critical)
+        return sorted(merge_by_disk(context, reasons), key=lambda reason: not reason.critical)
 
     def _check_metadata(self) -> HealthReason | None:
         """Report metadata that cannot be served, because it is being restored, lost or outdated."""
@@ -159,11 +160,11 @@ def _check_reports(context: MdsContext, in_use: list[ChunkServerRecord], now: fl
     monitor = context.monitor
     if not monitor.in_grace([r.id for r in in_use], now):
         return None
-    missing = sum(not monitor.has_reported(r.id) or not monitor.servers[r.id].has_full_report for r in in_use)
+    missing = {r.disk_id for r in in_use if not (monitor.has_reported(r.id) and monitor.servers[r.id].has_full_report)}
     return HealthReason(
         "collecting_reports",
         f"this MDS became leader {now - monitor.started:.0f} s ago and is waiting for reports from "
-        f"{missing} of {len(in_use)} chunkservers. {remedy('collecting_reports')}",
+        f"{len(missing)} of {len({r.disk_id for r in in_use})} chunkservers. {remedy('collecting_reports')}",
     )
 
 
@@ -221,11 +222,12 @@ def _check_space(context: MdsContext, reserve: SpaceReserve) -> Iterable[HealthR
     # that snapshots have made larger. `check_local_pools` reports the local ones.
     blocked = [each for each in map(tables.entries.get, reserve.volumes) if each and not is_local_pool(each.pool)]
     if paths := [tables.path(each) for each in blocked]:
+        disks = [str(disk) for disk in dict.fromkeys(map(tables.disk_of, reserve.disks))]
         yield HealthReason(
             "snapshots_block_writes",
             f"the snapshots of {join_truncated(paths)} take space that is promised to other volumes, so writes to "
             f"these volumes wait if they need space on the nearly full chunkservers "
-            f"{join_truncated(list(map(str, reserve.disks)))}. {remedy('snapshots_block_writes')}",
+            f"{join_truncated(disks)}. {remedy('snapshots_block_writes')}",
             volume_ids=tuple(each.id for each in blocked),
         )
     for pool in context.tables.pools.values():

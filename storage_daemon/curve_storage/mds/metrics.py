@@ -24,6 +24,7 @@ from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.state.records import BLOCK, META
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import build_view
+from curve_storage.mds.view.disks import find_condition
 from curve_storage.mds.view.model import ClusterView
 from curve_storage.mds.view.reports import OnlineState
 from curve_storage.model import snapshot_space
@@ -245,19 +246,22 @@ def _sample_pools(term: LeaderTerm, survey: CopysetSurvey) -> Iterator[Sample]:
 
 def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterator[Sample]:
     counts: Counter[tuple[int, OnlineState]] = Counter()
-    for disk in view.nodes.values():
-        record = context.tables.chunkservers[disk.id]
-        state = context.monitor.online(disk.id, now)
-        counts[record.kind, state] += 1
-        labels = disk.id, record.machine, record.zone, _KINDS[record.kind]
-        capacity, used = context.disk_usage(disk.id)
+    for processes in context.tables.disks():
+        record = processes[0]
+        if record.id not in view.nodes:
+            continue
+        online = find_condition(context.monitor, processes, now).online
+        counts[record.kind, online] += 1
+        nodes = [view.nodes[each.id] for each in processes]
+        labels = record.disk_id, record.machine, record.zone, _KINDS[record.kind]
+        capacity, used = context.total_usage(processes)
         yield _DISK_INFO.sample(1, *labels, record.address, record.disk_path, record.version)
-        yield _DISK_UP.sample(state is OnlineState.ONLINE and not disk.failed, *labels)
-        yield _DISK_DRAINING.sample(disk.draining, *labels)
-        yield _DISK_COPYSETS.sample(view.load[disk.id], *labels)
-        yield _DISK_SCATTER.sample(context.tables.scatter_width(disk.id), *labels)
+        yield _DISK_UP.sample(online is OnlineState.ONLINE and not any(each.failed for each in nodes), *labels)
+        yield _DISK_DRAINING.sample(any(each.draining for each in nodes), *labels)
+        yield _DISK_COPYSETS.sample(sum(view.load[each.id] for each in processes), *labels)
+        yield _DISK_SCATTER.sample(context.tables.disk_scatter_width(record.disk_id), *labels)
         yield _DISK_CAPACITY.sample(capacity, *labels)
-        if context.monitor.has_reported(disk.id):
+        if all(context.monitor.has_reported(each.id) for each in processes):
             yield _DISK_USED.sample(used, *labels)
     for kind, state in product(_KINDS, OnlineState):
         yield _SERVERS.sample(counts[kind, state], _KINDS[kind], state.name.lower())

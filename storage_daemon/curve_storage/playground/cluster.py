@@ -68,6 +68,7 @@ class PlaygroundOptions:
     """Options for `Playground.up`. None keeps the playground's current setting, or uses the default for a new one.
 
     Attributes:
+        processes_per_disk: The processes of each chunkserver. They can be increased while the playground is down.
         local_pools: A new playground gets one more chunkserver for each of these names, such as "local@playground".
         log_size: The maximum size of each server's write-ahead log, in bytes.
         sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
@@ -86,6 +87,7 @@ class PlaygroundOptions:
     """
 
     chunkservers: int | None = None
+    processes_per_disk: int | None = None
     local_pools: tuple[str, ...] = ()
     disk_size: int | None = None
     log_size: int = state.LOG_SIZE
@@ -268,6 +270,7 @@ class Playground:
             settings = state.PlaygroundState(
                 mark=state.new_mark(),
                 chunkservers=count,
+                processes_per_disk=options.processes_per_disk or 1,
                 local_pools=options.local_pools,
                 disk_size=size,
                 log_size=options.log_size,
@@ -278,6 +281,8 @@ class Playground:
             self._check_space(settings)
         else:
             self._check_same(settings, options)
+            if options.processes_per_disk not in (None, settings.processes_per_disk):
+                self._increase_processes(settings, options.processes_per_disk or 1)
             if options.volumehost is not None:
                 settings.volumehost = options.volumehost
             if options.places is not None:
@@ -345,6 +350,20 @@ class Playground:
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )
 
+    def _increase_processes(self, settings: state.PlaygroundState, count: int) -> None:
+        if count < settings.processes_per_disk or any(is_alive(settings.identity(name)) for name in settings.processes):
+            raise FailedPrecondition(
+                f"cannot change the processes per disk from {settings.processes_per_disk} to {count}: the number can "
+                "only increase, and only while the playground is down",
+                where=str(self.directory),
+                todo="Run `curve playground down` first, with --delete to use fewer",
+            )
+        settings.processes_per_disk = count
+        # The ports that follow the present ones may belong to other daemons.
+        settings.ports = {
+            name: port for name, port in settings.ports.items() if kind_of(name.partition(".")[0]) != "chunkserver"
+        }
+
     def _check_space(self, wanted: state.PlaygroundState) -> None:
         """Raise NoSpace if the chunkservers stored in the playground's directory could outgrow its file system.
 
@@ -352,7 +371,7 @@ class Playground:
         """
         # A chunkserver whose place names a data directory is stored elsewhere.
         local_count = sum(1 for n in range(1, wanted.all_chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
-        max_bytes = local_count * (wanted.disk_size + wanted.log_size) + GiB // 2
+        max_bytes = local_count * (wanted.disk_size + wanted.processes_per_disk * wanted.log_size) + GiB // 2
         total, _, free = shutil.disk_usage(self.directory)
         if wanted.sparse and wanted.disk_size <= total:
             max_bytes -= local_count * wanted.disk_size

@@ -113,10 +113,13 @@ def choose_ports(state: PlaygroundState, *, replace_taken: bool) -> None:
     """
     for name in needed_ports(state):
         port = state.ports.get(name, 0)
-        if port and (not replace_taken or _is_free(port)):
+        if port and (not replace_taken or all(map(_is_free, _ports_from(state, name, port)))):
             continue
-        candidates = [n for n in random.sample(PORTS, 2000) if n not in state.ports.values()]
-        found = next((n for n in candidates if _is_free(n)), None)
+        assigned = {
+            n for other, first in state.ports.items() if other != name for n in _ports_from(state, other, first)
+        }
+        candidates = (n for n in random.sample(PORTS, 2000) if assigned.isdisjoint(_ports_from(state, name, n)))
+        found = next((n for n in candidates if all(map(_is_free, _ports_from(state, name, n)))), None)
         if found is None:
             raise ResourceExhausted(
                 "no free port is available for the playground",
@@ -124,6 +127,12 @@ def choose_ports(state: PlaygroundState, *, replace_taken: bool) -> None:
                 todo="Stop other programs that listen in this range",
             )
         state.ports[name] = found
+
+
+def _ports_from(state: PlaygroundState, name: str, first: int) -> range:
+    """Return the ports that a listener occupies if it has the port `first`. Each process of a chunkserver needs one."""
+    is_chunkserver_data = name.startswith("chunkserver") and name.endswith(".data")
+    return range(first, first + (state.processes_per_disk if is_chunkserver_data else 1))
 
 
 def _is_free(port: int) -> bool:
@@ -302,6 +311,8 @@ class PlaygroundLayout:
         if n > self.state.chunkservers:
             pool = self.state.local_pools[n - self.state.chunkservers - 1]
             config |= {"pool": pool, "zone": config["server"]}
+        elif self.state.processes_per_disk > 1:
+            config["processes"] = self.state.processes_per_disk
         return config
 
     def _metaserver(self, n: int) -> dict[str, Any]:

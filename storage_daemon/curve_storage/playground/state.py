@@ -39,6 +39,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
 
     Attributes:
         mark: A random ID that is put into the environment of every process of the playground.
+        processes_per_disk: The number of processes of each of the `chunkservers`.
         local_pools: The pool of each chunkserver that follows the `chunkservers` of the default pool.
         sparse: Whether the chunkservers allocate disk space only when it is written.
         snapshotclone: Whether the snapshotclone service runs.
@@ -55,6 +56,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     version: int = 1
     mark: str = ""
     chunkservers: int = 3
+    processes_per_disk: int = 1
     disk_size: int = 0
     log_size: int = LOG_SIZE
     volumehost: bool = True

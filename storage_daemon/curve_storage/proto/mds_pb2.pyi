@@ -1593,6 +1593,8 @@ Global___Empty: _TypeAlias = Empty  # noqa: Y015
 
 @_typing.final
 class ChunkServer(_message.Message):
+    """One disk. If several processes serve it, this describes them together, with the ID and the address of the first."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -1615,6 +1617,7 @@ class ChunkServer(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
     SCATTER_WIDTH_FIELD_NUMBER: _builtins.int
+    PROCESS_IDS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     uuid: _builtins.str
     address: _builtins.str
@@ -1637,6 +1640,10 @@ class ChunkServer(_message.Message):
     level: _builtins.int
     scatter_width: _builtins.int
     """The number of others with which it shares a copyset."""
+    @_builtins.property
+    def process_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The IDs under which its processes are members of copysets."""
+
     def __init__(
         self,
         *,
@@ -1660,10 +1667,11 @@ class ChunkServer(_message.Message):
         kind: Global___PoolKind.ValueType = ...,
         level: _builtins.int = ...,
         scatter_width: _builtins.int = ...,
+        process_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "pool", b"pool", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "pool", b"pool", "process_ids", b"process_ids", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1724,6 +1732,9 @@ class RegisterChunkServerRequest(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     KEPT_MS_FIELD_NUMBER: _builtins.int
     CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
+    PROCESS_FIELD_NUMBER: _builtins.int
+    FIRST_PROCESS_ID_FIELD_NUMBER: _builtins.int
+    FIRST_PROCESS_SECRET_FIELD_NUMBER: _builtins.int
     uuid: _builtins.str
     """From the identity file on the disk."""
     secret: _builtins.str
@@ -1743,6 +1754,12 @@ class RegisterChunkServerRequest(_message.Message):
     """The disk's age counter, which reveals a rollback of the disk. 0 if it has none."""
     chunkserver_id: _builtins.int
     """The ID that the first registration returned."""
+    process: _builtins.int
+    """If several processes serve a disk, each registers. All but the first give their number, which counts from 1, and
+    the ID and the secret of the first.
+    """
+    first_process_id: _builtins.int
+    first_process_secret: _builtins.str
     @_builtins.property
     def mark(self) -> Global___MetadataMark:
         """Names the cluster that the disk belongs to. Empty for a new disk."""
@@ -1765,10 +1782,13 @@ class RegisterChunkServerRequest(_message.Message):
         level: _builtins.int = ...,
         kept_ms: _builtins.int = ...,
         chunkserver_id: _builtins.int = ...,
+        process: _builtins.int = ...,
+        first_process_id: _builtins.int = ...,
+        first_process_secret: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "disk_path", b"disk_path", "disk_type", b"disk_type", "kept_ms", b"kept_ms", "kind", b"kind", "level", b"level", "mark", b"mark", "pool", b"pool", "secret", b"secret", "server", b"server", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "disk_path", b"disk_path", "disk_type", b"disk_type", "first_process_id", b"first_process_id", "first_process_secret", b"first_process_secret", "kept_ms", b"kept_ms", "kind", b"kind", "level", b"level", "mark", b"mark", "pool", b"pool", "process", b"process", "secret", b"secret", "server", b"server", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,7 +42,7 @@ from curve_storage.replica_server.disk.failure_record import FILE as LAST_FAILUR
 from curve_storage.replica_server.disk.failure_record import DiskFailureReporter
 from curve_storage.replica_server.disk.metadata_version import FILE as METADATA_MARK
 from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
-from curve_storage.replica_server.heartbeat.registration import register
+from curve_storage.replica_server.heartbeat.registration import DiskProcess, register, wait_for_first_process
 from curve_storage.replica_server.heartbeat.sender import HeartbeatSender
 from curve_storage.replica_server.leader_handover import LeaderHandover
 from curve_storage.replica_server.store import ReplicaStore
@@ -73,6 +73,7 @@ class ReplicaDaemon:
         kind: The kind of pool that it serves.
         missing: Returns what the concrete server is still waiting for, or None if it is ready.
         on_failed: Called once, on the event loop, when the disk can no longer be trusted.
+        process: Which process this is, if several serve the disk.
     """
 
     def __init__(
@@ -84,8 +85,11 @@ class ReplicaDaemon:
         missing: Callable[[], str | None],
         clock: Clock | None = None,
         on_failed: Callable[[CurveError], None] | None = None,
+        process: DiskProcess | None = None,
     ) -> None:
         self.config = config
+        self._process = process or DiskProcess(1, config.data)
+        self._first_process: identity_file.DiskIdentity | None = None
         self.title = title
         self.kind = kind
         self.clock = clock or SystemClock()
@@ -172,6 +176,9 @@ class ReplicaDaemon:
         `capacity` returns the disk's capacity in bytes. Raises CurveError if the MDS rejects a new disk.
         """
         self._capacity = capacity
+        if self._process.number > 1:
+            self.status = "waiting for the MDS to register this disk"
+            self._first_process = await wait_for_first_process(self._process)
         if not self.identity.registered:
             self.status = "waiting for the MDS to register this disk"
             self.identity = await self._register()
@@ -247,7 +254,8 @@ class ReplicaDaemon:
     def started(self, copysets: Copysets[Any]) -> None:
         """Mark the server's startup as complete, so that it can report ready, and log how many replicas it serves."""
         self.status = ""
-        _info.labels(self.identity.chunkserver_id, self.title).set(1)
+        disk = self._first_process or self.identity
+        _info.labels(disk.chunkserver_id, self.title).set(1)
         log.info(
             "the server started and is serving its replicas",
             address=self.address, chunkserver=self.identity.chunkserver_id,
@@ -278,6 +286,7 @@ class ReplicaDaemon:
         return await register(
             self.mds, self.config, self.identity, self.mark.stored,
             address=self.address, capacity=self._capacity(), kind=self.kind, kept_ms=self.mark.kept_ms,
+            process=self._process.number, first=self._first_process,
         )  # fmt: skip
 
     def _report(self, request: Request) -> None:

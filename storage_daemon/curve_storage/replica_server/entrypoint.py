@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import uvloop
 
@@ -30,6 +30,8 @@ EXIT_FAILED = 1
 EXIT_DISK = 74
 EXIT_CONFIG = 78
 
+ConfigT = TypeVar("ConfigT", bound=DaemonConfig)
+
 
 class ReplicaServer(Protocol):
     """A chunkserver or metaserver, as the entry point runs it."""
@@ -41,11 +43,8 @@ class ReplicaServer(Protocol):
     async def stop(self) -> None: ...
 
 
-def run(name: str, description: str, model: type[DaemonConfig], create_server: Callable[..., ReplicaServer]) -> None:
-    """Run a server until it is stopped, then exit the process.
-
-    `create_server` is called with the configuration and `on_failed` (see `ReplicaDaemon`).
-    """
+def run(name: str, description: str, model: type[ConfigT], work: Callable[[ConfigT], int]) -> None:
+    """Load the configuration, pass it to `work`, and exit with the code that it returns, or with that of its error."""
     parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     arguments = parser.parse_args()
@@ -53,7 +52,7 @@ def run(name: str, description: str, model: type[DaemonConfig], create_server: C
     try:
         config = load(model, arguments.config)
         logs.configure(config.log_level, name, config.name)
-        sys.exit(uvloop.run(_run(name, config, create_server)))
+        sys.exit(work(config))
     except ConfigError as error:
         _print_error(name, error)
         sys.exit(EXIT_CONFIG)
@@ -63,6 +62,14 @@ def run(name: str, description: str, model: type[DaemonConfig], create_server: C
     except OSError as error:
         _print_error(name, disk_failed(error, Path(error.filename or config.data)))
         sys.exit(EXIT_DISK)
+
+
+def serve(name: str, config: DaemonConfig, create_server: Callable[..., ReplicaServer]) -> int:
+    """Run a server in this process until it is stopped, and return the exit code.
+
+    `create_server` is called with the configuration and `on_failed` (see `ReplicaDaemon`).
+    """
+    return uvloop.run(_run(name, config, create_server))
 
 
 async def _run(name: str, config: DaemonConfig, create_server: Callable[..., ReplicaServer]) -> int:

@@ -23,6 +23,7 @@ RWF_NOWAIT: int = 0x8
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _MFD_CLOEXEC = 0x1
+_PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -83,6 +84,14 @@ def memfd_create(name: str) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return _call("memfd_create", os.fsencode(name), _MFD_CLOEXEC)
+
+
+def die_with_parent(parent: int) -> None:
+    """Have this process killed when the thread that forked it exits. `parent` is the ID of that thread's process."""
+    _call("prctl", _PR_SET_PDEATHSIG, *map(ctypes.c_ulong, (signal.SIGKILL, 0, 0, 0)))
+    # The parent may have exited before the call.
+    if os.getppid() != parent:
+        signal.raise_signal(signal.SIGKILL)
 
 
 def disable_core_dumps() -> None:

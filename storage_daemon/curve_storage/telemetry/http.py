@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -38,67 +38,39 @@ _MAX_TRACKED_ADDRESSES = 1000
 """The maximum number of client addresses that the rate limiter tracks."""
 _WRITE_BYTES = 64 * 1024
 """A page is sent in parts of this size, so that clients that do not read cannot each hold a copy of it."""
-_METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+JSON_TYPE = "application/json"
 _TEXT_TYPE = "text/plain; charset=utf-8"
 
 Probe = Callable[[], str | None]
 
 
-class _Response(NamedTuple):
+class Response(NamedTuple):
+    """The answer to an HTTP request."""
+
     status: int
     body: bytes
     content_type: str = _TEXT_TYPE
 
 
-Page = Callable[[], Awaitable[_Response]]
+Page = Callable[[], Awaitable[Response]]
 
 log = logs.get("telemetry.http")
 
 
-class HttpEndpoint:
-    """The HTTP server for a daemon's metrics and probes.
+class HttpServer:
+    """An HTTP server for a fixed set of `pages`, by path."""
 
-    The `health` and `ready` callbacks return None on success. Otherwise they return the reason for the failure, which
-    is sent with status 503. /healthz also reports the background loops that hang on the same event loop. The lag
-    of the event loop is measured for as long as the endpoint runs.
-
-    `large` is a collector outside the registry that has too many series to render without serving other work.
-    /credentials reports which certificates and token keys (`credentials`) are in use, so that the operator can follow
-    their replacement.
-    """
-
-    def __init__(
-        self,
-        host: str,
-        port: int,
-        registry: CollectorRegistry,
-        health: Probe,
-        ready: Probe,
-        large: ScrapeCollector | None = None,
-        *,
-        credentials: CredentialFiles | None = None,
-    ) -> None:
+    def __init__(self, host: str, port: int, pages: Mapping[str, Page]) -> None:
         self._host = host
         self._port = port
-        self._registry = registry
-        self._large = large
-        self._rendering = asyncio.Lock()
+        self._pages = pages
         self._listener = Listener(self._serve)
-        self._loop_lag = LoopLagMonitor()
         self._slots: dict[str, float] = {}
         """For rate limiting, when each client address was last given a response, least recently seen first.
 
         The time is in the future if that response is still being delayed.
         """
-        self._page = b""
-        self._page_rendered_at = float("-inf")
-        self._pages: dict[str, Page] = {
-            "/metrics": self._metrics,
-            "/healthz": lambda: _liveness(health),
-            "/readyz": lambda: _probe(ready),
-        }
-        if credentials is not None:
-            self._pages[CREDENTIALS_PATH] = lambda: _credentials(credentials)
 
     async def start(self) -> int:
         """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
@@ -110,11 +82,9 @@ class HttpEndpoint:
                 where=join_address(self._host, self._port),
                 todo="Choose another `http` address",
             ) from error
-        self._loop_lag.start()
         return port
 
     async def stop(self) -> None:
-        self._loop_lag.stop()
         await self._listener.stop()
 
     async def _serve(self, accepted: socket.socket, address: str) -> None:
@@ -147,52 +117,100 @@ class HttpEndpoint:
             del self._slots[next(iter(self._slots))]
         return slot - now
 
-    async def _handle_request(self, reader: asyncio.StreamReader, address: str) -> tuple[_Response, bool]:
+    async def _handle_request(self, reader: asyncio.StreamReader, address: str) -> tuple[Response, bool]:
         """Read one request and return the response, and whether to omit its body."""
         try:
             request = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
-            return _Response(431, b"request too large\n"), False
+            return Response(431, b"request too large\n"), False
         parts = request.split(b"\r\n", 1)[0].split()
         if len(parts) != 3 or not parts[2].startswith(b"HTTP/1."):
-            return _Response(400, b"not an HTTP/1 request\n"), False
+            return Response(400, b"not an HTTP/1 request\n"), False
         method = parts[0]
         target = parts[1].decode("latin-1").split("?", 1)[0]
         if method not in (b"GET", b"HEAD"):
-            return _Response(405, b"only GET\n"), False
+            return Response(405, b"only GET\n"), False
         page = self._pages.get(target)
         if page is None:
             text = "not found; available paths: " + ", ".join(self._pages) + "\n"
-            return _Response(404, text.encode()), method == b"HEAD"
+            return Response(404, text.encode()), method == b"HEAD"
         if target in ("/metrics", CREDENTIALS_PATH) and (wait := self._reserve_slot(address)) > 0:
             await asyncio.sleep(wait)
         try:
             response = await page()
         except Exception as error:
             log.exception("HTTP handler failed; responding with status 500", path=target)
-            response = _Response(500, f"{type(error).__name__}: {error}\n".encode())
+            response = Response(500, f"{type(error).__name__}: {error}\n".encode())
         return response, method == b"HEAD"
 
-    async def _metrics(self) -> _Response:
+
+class HttpEndpoint(HttpServer):
+    """The HTTP server for a daemon's metrics and probes.
+
+    The `health` and `ready` callbacks return None on success. Otherwise they return the reason for the failure, which
+    is sent with status 503. /healthz also reports the background loops that hang on the same event loop. The lag
+    of the event loop is measured for as long as the endpoint runs.
+
+    `large` is a collector outside the registry that has too many series to render without serving other work.
+    /credentials reports which certificates and token keys (`credentials`) are in use, so that the operator can follow
+    their replacement.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        registry: CollectorRegistry,
+        health: Probe,
+        ready: Probe,
+        large: ScrapeCollector | None = None,
+        *,
+        credentials: CredentialFiles | None = None,
+    ) -> None:
+        self._registry = registry
+        self._large = large
+        self._rendering = asyncio.Lock()
+        self._loop_lag = LoopLagMonitor()
+        self._page = b""
+        self._page_rendered_at = float("-inf")
+        pages: dict[str, Page] = {
+            "/metrics": self._metrics,
+            "/healthz": lambda: _liveness(health),
+            "/readyz": lambda: _probe(ready),
+        }
+        if credentials is not None:
+            pages[CREDENTIALS_PATH] = lambda: _credentials(credentials)
+        super().__init__(host, port, pages)
+
+    async def start(self) -> int:
+        port = await super().start()
+        self._loop_lag.start()
+        return port
+
+    async def stop(self) -> None:
+        self._loop_lag.stop()
+        await super().stop()
+
+    async def _metrics(self) -> Response:
         async with self._rendering:
             if time.monotonic() - self._page_rendered_at >= _METRICS_CACHE_SECONDS:
                 large = await self._large.render() if self._large is not None else b""
                 self._page = generate_latest(self._registry) + large
                 self._page_rendered_at = time.monotonic()
-        return _Response(200, self._page, _METRICS_TYPE)
+        return Response(200, self._page, METRICS_TYPE)
 
 
-async def _credentials(files: CredentialFiles) -> _Response:
-    return _Response(200, msgspec.json.encode(files.report()), "application/json")
+async def _credentials(files: CredentialFiles) -> Response:
+    return Response(200, msgspec.json.encode(files.report()), JSON_TYPE)
 
 
-async def _liveness(health: Probe) -> _Response:
+async def _liveness(health: Probe) -> Response:
     liveness = check_liveness(health())
-    return _Response(200 if liveness.is_alive else 503, liveness.text.encode())
+    return Response(200 if liveness.is_alive else 503, liveness.text.encode())
 
 
-async def _probe(probe: Probe) -> _Response:
+async def _probe(probe: Probe) -> Response:
     reason = probe()
     if reason is None:
-        return _Response(200, b"ok\n")
-    return _Response(503, f"{reason}\n".encode())
+        return Response(200, b"ok\n")
+    return Response(503, f"{reason}\n".encode())

@@ -131,7 +131,9 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
             await cluster.apply({**BASE, "metaserver": {}})
             await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)
             elsewhere = ("etcd.count", "storage.volumeClaimSets", "metaserver.volumeClaimSets")
-            accepted = [edit for edit in EDITS if not edit.refused and not edit.field.startswith(elsewhere)]
+            # The edits share one cluster, so each must be undone.
+            reversible = (edit for edit in EDITS if not (edit.refused or edit.revert_refused))
+            accepted = [edit for edit in reversible if not edit.field.startswith(elsewhere)]
             size = -(-len(accepted) // PARTS)
             for edit in accepted[part * size : (part + 1) * size]:
                 await ends_well(edit)

@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
         ("bad", {"storage": {"nodeSelector": {}, "pools": [{"name": "hdd"}]}}, "lacks the default pool"),
         ("bad", {"storage": {"pools": [{"name": "default", "local": True}]}}, "cannot be local"),
         ("bad", {"storage": {"pools": [{"name": "a", "local": True, "replicas": 3}]}}, "always has one replica"),
+        ("bad", {"storage": {"processesPerDisk": 2, "pools": [{"name": "default", "zones": 2}]}}, "as many zones"),
         ("a" * 31, {}, "at most 30 characters"),
     ],
 )
@@ -64,10 +65,11 @@ def test_edits_of_a_healthy_cluster_are_refused_or_safe(kubernetes: ControlPlane
     after = {name: edit.base if back else edit.applied() for name, edit in edits.items()}
     healthy(kubernetes, before)
     found = refusals(kubernetes, after)
+    expected = {name: edit.refused or (edit.revert_refused if back else "") for name, edit in edits.items()}
     wrong = [
         f"{edit.field} = {edit.value}: {found.get(name, 'accepted')}"
         for name, edit in edits.items()
-        if (edit.refused not in found.get(name, "")) or bool(edit.refused) != (name in found)
+        if (expected[name] not in found.get(name, "")) or bool(expected[name]) != (name in found)
     ]
     assert not wrong, "\n".join(wrong)
 

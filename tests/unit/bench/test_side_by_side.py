@@ -60,8 +60,8 @@ def test_large_area_is_compared_with_the_small_area_of_the_same_system(system: s
 def test_file_store_is_limited_by_its_busiest_server_and_not_by_a_mount() -> None:
     ours = rates(1, threads={"data process": 9, "chunkservers": 2})
     theirs = rates(1, threads={"object server": 10, "chunkservers": 5})
-    found = verdicts(row(two_mount_jobs.FOUR_WRITERS, curve=ours, baseline=theirs))
-    assert ("Busiest thread of one file store / baseline", "0.20", "met") in found
+    found = verdicts(row(two_mount_jobs.FOUR_WRITERS, curve_multicore=ours, baseline=theirs))
+    assert ("Busiest thread of one file store, 4 processes per disk / baseline", "0.20", "met") in found
 
 
 def test_default_run_measures_every_goal_of_the_data_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -64,6 +64,9 @@ class Disk:
         self.mark = MetadataMark()
         self.state = ServerReport(level=LEVEL)
         self.replicas: dict[tuple[int, int], ReplicaReport] = {}
+        self.process = 1
+        self.first: Disk | None = None
+        """The first process of the same disk, if this is a further one."""
 
     async def register(self) -> None:
         record = await self.cluster.term.topology.register(
@@ -71,7 +74,7 @@ class Disk:
                 uuid=f"uuid-{self.number}",
                 secret=self.secret,
                 address=self.address,
-                server=f"server-{self.number}",
+                server=f"server-{(self.first or self).number}",
                 zone=self.zone,
                 capacity=self.capacity,
                 mark=self.mark,
@@ -80,6 +83,9 @@ class Disk:
                 pool=self.pool,
                 kept_ms=self.state.kept_ms,
                 id=self.id,
+                process=self.process,
+                first_process_id=self.first.id if self.first else 0,
+                first_process_secret=self.first.secret if self.first else "",
             )
         )
         self.id = record.id
@@ -219,6 +225,17 @@ class MiniCluster:
             self.disks.append(disk)
             await disk.register()
             await disk.beat()
+
+    async def add_process(self, first: Disk, number: int) -> Disk:
+        """Start a further process on the disk of `first`."""
+        process = Disk(self, len(self.disks) + 1, first.zone, first.capacity)
+        process.pool = first.pool
+        process.process = number
+        process.first = first
+        await process.register()
+        self.disks.append(process)
+        await process.beat()
+        return process
 
     async def beats(self, rounds: int = 1) -> None:
         for _ in range(rounds):

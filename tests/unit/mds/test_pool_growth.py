@@ -224,7 +224,7 @@ async def test_scatter_width_follows_the_copysets(cluster: MiniCluster) -> None:
     context = cluster.term.context
 
     def widths() -> list[int]:
-        return [convert.chunkserver(context, each).scatter_width for each in context.tables.chunkservers.values()]
+        return [convert.chunkserver(context, each).scatter_width for each in context.tables.disks()]
 
     assert widths() == [2, 2, 2, 0, 0, 0]
     await cluster.drive()

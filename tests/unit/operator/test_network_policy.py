@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from curve_operator import names
+from curve_storage.model.disk_processes import MAX_PROCESSES
 from tests.support.chart_objects import only, rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
@@ -21,7 +22,13 @@ Manifest = dict[str, Any]
 SPEC = {
     "etcd": {"clientPort": 6700, "peerPort": 2379},
     "mds": {"port": 6701, "httpPort": 8200},
-    "storage": {"nodeSelector": {}, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
+    "storage": {
+        "nodeSelector": {},
+        "directories": [{"path": "/d0"}],
+        "port": 8201,
+        "httpPort": 6800,
+        "processesPerDisk": MAX_PROCESSES,
+    },
     "metaserver": {"port": 6801, "httpPort": 2380},
     "dashboard": {"enabled": True},
     "snapShotClone": {"port": 5556, "httpPort": 5555, "restUsersSecret": "users"},
@@ -112,6 +119,7 @@ def expected(scrapers: set[str], clients: set[str], *, operator_apart: bool = Fa
         "etcd:client": {"etcd", "mds", "snapshotclone", "curve-operator"},
         "etcd:peer": {"etcd"},
         **{key: {"dashboard", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
+        **{f"chunkserver:data-{n}": {"dashboard", *DAEMONS, *users} for n in range(2, MAX_PROCESSES + 1)},
         "snapshotclone:rpc": {"dashboard", *DAEMONS, *users},
         "objectserver:data": {"snapshotclone", *users},
         # Any application may ask for write ownership. The node plugin checks its token.

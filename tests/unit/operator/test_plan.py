@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.model.actions import CreatePool, Delete, SetFinalizers
 from curve_operator.model.observed import NO_MDS, PoolView
@@ -226,6 +227,17 @@ class TestRollout:
         world.settle()
         config = world.observed().configuration(world.chunkservers()[0], "chunkserver")
         assert config["rebuild_bytes_per_second"] == 1 << 30
+
+    def test_each_process_of_a_disk_gets_a_port_and_resources(self, world: Any) -> None:
+        world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "processesPerDisk": 5}}
+        world.settle()
+        name = world.chunkservers()[0]
+        objects = world.observed().objects
+        assert world.observed().configuration(name, "chunkserver")["processes"] == 5
+        (live,) = [each for each in objects.of_kind(StatefulSet) if each.name == name]
+        (container,) = objects.manifest_of(live)["spec"]["template"]["spec"]["containers"]
+        assert [each["containerPort"] for each in container["ports"]] == [8200, 8202, 8203, 8204, 8205, 8201]
+        assert container["resources"] == {"requests": {"cpu": "1", "memory": "800Mi"}}
 
     def test_unreachable_mds_blocks_rollout(self, world: Any) -> None:
         world.settle()

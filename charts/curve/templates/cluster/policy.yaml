@@ -19,8 +19,9 @@ spec:
     matchLabels: {{ toJson $own }}
   policyTypes: [Ingress]
   ingress:
-  # These are the ports of the MDS, the chunkservers, the metaservers and the snapshotclone service.
-  - ports: [{port: rpc}, {port: data}]
+  # These are the ports of the MDS, the chunkservers, the metaservers and the snapshotclone service. Each
+  # further process of a chunkserver has a numbered data port.
+  - ports: [{port: rpc}, {port: data}{{ range untilStep 2 9 1 }}, {port: data-{{ . }}}{{ end }}]
     from:
     - podSelector:
         matchLabels: {{ toJson $own }}

@@ -1,4 +1,4 @@
-"""The chunkserver: one process per disk, which stores the chunks of many copysets.
+"""The chunkserver: the daemon of one disk, which stores the chunks of many copysets.
 
 A copyset is a Raft group that replicates a set of 16 MiB chunks. A write is acknowledged once a majority has it in the
 write-ahead log (WAL). It is then applied to a chunk file in the page cache, and a periodic checkpoint makes the chunk
@@ -15,6 +15,7 @@ files durable. Every 4 KiB block has a checksum, and a block that fails verifica
 - `write_ticket_service`: their direct writes.
 - `store`, `statistics`, `metrics`, `inventory`: what the chunkserver reports to the MDS and to Prometheus.
 - `file_report`: decodes a file for `curve chunk show`.
+- `processes`: several processes for one fast disk.
 - `config`, `daemon`, `main`: the process.
 
 Registration, heartbeats and the lifecycle of replicas are in `curve_storage.replica_server`, which the metaserver

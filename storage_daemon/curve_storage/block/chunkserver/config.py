@@ -6,8 +6,10 @@ data that it shares with its source.
 
 from __future__ import annotations
 
-from pydantic import Field, field_validator
+from pydantic import Field, ValidationInfo, field_validator
 
+from curve_storage.model.disk_processes import MAX_PROCESSES
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.startup.config import ConfigModel, Size, as_size
 from curve_storage.units import MiB
@@ -61,6 +63,13 @@ class ScrubConfig(ConfigModel):
 class ChunkServerConfig(DaemonConfig):
     """The configuration file of `curve-chunkserver`."""
 
+    processes: int = Field(
+        default=1,
+        ge=1,
+        le=MAX_PROCESSES,
+        description="Number of processes that serve the disk, each on one core. They listen on consecutive ports from "
+        "that of `listen`, except that of `http`, and each has its own write-ahead log. It can only be increased",
+    )
     chunk_files: ChunkFilesConfig = ChunkFilesConfig()
     scrub: ScrubConfig = ScrubConfig()
     compaction_bandwidth: Size = Field(
@@ -76,3 +85,10 @@ class ChunkServerConfig(DaemonConfig):
         "of the container's memory limit, or else 1% of the machine's memory. They never get more than a third of the "
         "process's limit of open files",
     )
+
+    @field_validator("processes")
+    @classmethod
+    def _check_processes(cls, value: int, known: ValidationInfo) -> int:
+        if value > 1 and is_local_pool(known.data.get("pool", "")):
+            raise ValueError("a disk of a local pool has one process")
+        return value

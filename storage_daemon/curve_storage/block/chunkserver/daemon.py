@@ -28,6 +28,7 @@ from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.disk.open_limit import open_file_limit, process_limits
+from curve_storage.block.chunkserver.disk.pool_size import PoolSize
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
@@ -47,6 +48,7 @@ from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk import identity as identity_file
+from curve_storage.replica_server.heartbeat.registration import DiskProcess
 from curve_storage.replica_server.inventory import InventoryService
 from curve_storage.units import CHUNK_SIZE
 
@@ -54,7 +56,8 @@ from curve_storage.units import CHUNK_SIZE
 class ChunkServer:
     """A running chunkserver. Call `start`, wait for `daemon.failure` or a signal, then call `stop`.
 
-    `on_failed` is called once, on the event loop, when the disk can no longer be trusted.
+    `on_failed` is called once, on the event loop, when the disk can no longer be trusted. If several processes serve
+    the disk, `process` says which this is, and `share` is its part of the chunk files.
     """
 
     def __init__(
@@ -63,8 +66,11 @@ class ChunkServer:
         *,
         clock: Clock | None = None,
         on_failed: Callable[[CurveError], None] | None = None,
+        process: DiskProcess | None = None,
+        share: PoolSize | None = None,
     ) -> None:
         self.config = config
+        self._share = share
         self.daemon = ReplicaDaemon(
             config,
             "chunkserver",
@@ -72,6 +78,7 @@ class ChunkServer:
             missing=self._not_ready_reason,
             clock=clock,
             on_failed=on_failed,
+            process=process,
         )
 
     async def start(self) -> None:
@@ -92,7 +99,11 @@ class ChunkServer:
         config = self.config
         daemon = self.daemon
         self.pool = ChunkPool(
-            config.data / "pool", config.chunk_files, self._failed_in_thread, log_size=config.log.max_size
+            config.data / "pool",
+            config.chunk_files,
+            self._failed_in_thread,
+            log_size=config.log.max_size,
+            share=self._share,
         )
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
         threads = DiskThreads()

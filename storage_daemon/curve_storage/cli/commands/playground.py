@@ -20,6 +20,7 @@ from curve_storage.cli.output import Column, Format, show_rows, size
 from curve_storage.cli.terminal import console, say
 from curve_storage.client.config import CONFIG_VARIABLE, PLAYGROUND_VARIABLE, SYSTEM_CONFIG, playground_directory
 from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.model.disk_processes import MAX_PROCESSES
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.demo import run_demo
 from curve_storage.playground.layout import PlaygroundLayout
@@ -92,6 +93,10 @@ def up(
     chunkservers: Annotated[
         int | None, typer.Option(help="Number of chunkservers, each in its own zone. Default: 3.", show_default=False)
     ] = None,
+    processes_per_disk: Annotated[
+        int | None,
+        typer.Option(min=1, max=MAX_PROCESSES, help="Processes of each chunkserver. Default: 1.", show_default=False),
+    ] = None,
     disk_size: Annotated[
         str | None, typer.Option("--disk-size", help="Capacity of each chunkserver. Default: 4Gi.", show_default=False)
     ] = None,
@@ -133,6 +138,7 @@ def up(
     """
     options = PlaygroundOptions(
         chunkservers=chunkservers,
+        processes_per_disk=processes_per_disk,
         disk_size=_parse_disk_size(disk_size) if disk_size is not None else None,
         sparse=not preallocate,
         files=files,

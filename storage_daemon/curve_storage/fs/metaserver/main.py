@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
 from curve_storage.replica_server import entrypoint
@@ -9,7 +11,8 @@ from curve_storage.startup.programs import launcher
 
 
 def main() -> None:
-    entrypoint.run("metaserver", "Stores the file system metadata of a Curve cluster", MetaServerConfig, MetaServer)
+    serve = partial(entrypoint.serve, "metaserver", create_server=MetaServer)
+    entrypoint.run("metaserver", "Stores the file system metadata of a Curve cluster", MetaServerConfig, serve)
 
 
 if __name__ == "__main__":

@@ -63,6 +63,9 @@ class TopologyService(Service, rpc.TopologyServicer):
             kind=request.kind,
             kept_ms=request.kept_ms,
             id=request.chunkserver_id,
+            process=request.process or 1,
+            first_process_id=request.first_process_id,
+            first_process_secret=request.first_process_secret,
         )
         term = self._leadership.term()
         # A disk with a secret has registered before, and brings its ID. A restore needs such disks, even those that the
@@ -134,9 +137,9 @@ class TopologyService(Service, rpc.TopologyServicer):
         wanted = request.pool
         return pb.ListChunkServersReply(
             chunkservers=[
-                convert.chunkserver(mds_context, record)
-                for _, record in sorted(mds_context.tables.chunkservers.items())
-                if not wanted or record.pool == wanted
+                convert.chunkserver(mds_context, processes)
+                for processes in mds_context.tables.disks()
+                if not wanted or processes[0].pool == wanted
             ]
         )
 
@@ -170,9 +173,11 @@ class TopologyService(Service, rpc.TopologyServicer):
     async def ListCopysets(self, request: pb.ListCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
         mds_context = self._leadership.term().context
         tables = mds_context.tables
-        keys = tables.copysets_of.get(request.chunkserver_id, ()) if request.chunkserver_id else tables.copysets
+        keys = tables.copysets_on_disk(request.chunkserver_id) if request.chunkserver_id else tables.copysets
         wanted = sorted(key for key in keys if request.pool_id in (0, key[0]))
-        return await convert.copysets(mds_context, wanted, only_unhealthy=request.only_unhealthy)
+        reply = await convert.copysets(mds_context, wanted, only_unhealthy=request.only_unhealthy)
+        convert.name_members_by_disk(reply, tables)
+        return reply
 
     async def GetPlacement(self, request: pb.Empty, context: Context[Any, Any]) -> pb.PlacementReply:
         term = self._leadership.term()
@@ -242,11 +247,11 @@ class AdminService(Service, rpc.AdminServicer):
         survey = await term.surveyor.take()
         reasons = term.health.evaluate(survey)
         counts = term.health.count_copysets(survey)
-        chunkservers = [convert.chunkserver(mds_context, r) for r in mds_context.tables.chunkservers.values()]
+        chunkservers = [convert.chunkserver(mds_context, processes) for processes in mds_context.tables.disks()]
         in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
         block = [c for c in in_use if c.kind == pb.POOL_KIND_BLOCK]
         meta = [c for c in in_use if c.kind == pb.POOL_KIND_META]
-        block_online = [c.id for c in block if c.online == pb.ONLINE_STATE_ONLINE]
+        block_online = [c for c in block if c.online == pb.ONLINE_STATE_ONLINE]
         pools = convert.pools(term)
         block_pools = [p for p in pools if p.kind == pb.POOL_KIND_BLOCK]
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
@@ -277,7 +282,7 @@ class AdminService(Service, rpc.AdminServicer):
                 *(pb.Reason(code="scheduler_disabled", message=m) for m in term.scheduler_loop.describe_disabled()),
                 *(pb.Reason(**asdict(r)) for r in check_unused_local_disks(mds_context)),
             ],
-            io=convert.io_rates(mds_context, block_online),
+            io=convert.io_rates(mds_context, (process for c in block_online for process in c.process_ids)),
         )
 
     async def ListKeys(self, request: pb.Empty, context: Context[Any, Any]) -> pb.KeyUses:

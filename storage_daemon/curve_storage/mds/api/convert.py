@@ -12,7 +12,7 @@ it shares a copyset. A pool is *open* if new data may be placed in it.
 from __future__ import annotations
 
 from collections import Counter as Tally
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import cast
 
 from curve_storage.aio.pacing import batches, cooperatively
@@ -35,6 +35,7 @@ from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology.heartbeat import HeartbeatResult
 from curve_storage.mds.topology.metadata_mark import MetadataMark
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
+from curve_storage.mds.view.disks import find_condition
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
@@ -172,31 +173,34 @@ def segment(record: SegmentRecord) -> pb.Segment:
     )
 
 
-def chunkserver(context: MdsContext, record: ChunkServerRecord) -> pb.ChunkServer:
-    state = context.monitor.servers.get(record.id)
-    capacity, used = context.disk_usage(record.id)
-    online = context.monitor.online(record.id, context.clock.monotonic())
+def chunkserver(context: MdsContext, processes: Sequence[ChunkServerRecord]) -> pb.ChunkServer:
+    """Describe a disk, given the records of its processes."""
+    record = processes[0]
+    reports = [state for each in processes if (state := context.monitor.servers.get(each.id))]
+    capacity, used = context.total_usage(processes)
+    condition = find_condition(context.monitor, processes, context.clock.monotonic())
     return pb.ChunkServer(
-        id=record.id,
+        id=record.disk_id,
         uuid=record.uuid,
         address=record.address,
         server=record.server,
         zone=record.zone,
         pool=record.pool,
-        online=cast("pb.OnlineState.ValueType", online.value),
-        disk=cast("pb.DiskState.ValueType", state.beat.disk.value if state else 0),
+        online=cast("pb.OnlineState.ValueType", condition.online.value),
+        disk=cast("pb.DiskState.ValueType", condition.state.value),
         admin=cast("pb.AdminState.ValueType", record.admin),
         capacity=capacity,
         used=used,
-        copysets=len(context.tables.copysets_of.get(record.id, ())),
-        leaders=len(state.leads) if state else 0,
+        copysets=sum(len(context.tables.copysets_of.get(each.id, ())) for each in processes),
+        leaders=sum(len(each.leads) for each in reports),
         version=record.version,
-        last_heartbeat_ms=int(state.last_seen_wall * 1000) if state else 0,
-        format_percent=state.beat.format_percent if state else 0,
+        last_heartbeat_ms=int(condition.last_seen_wall * 1000),
+        format_percent=condition.format_percent,
         disk_path=record.disk_path,
         kind=cast("pb.PoolKind.ValueType", record.kind),
         level=record.level,
-        scatter_width=context.tables.scatter_width(record.id),
+        scatter_width=context.tables.disk_scatter_width(record.disk_id),
+        process_ids=[each.id for each in processes],
     )
 
 
@@ -296,17 +300,27 @@ def mark_near_members(reply: pb.GetCopysetsReply, tables: Tables, *, node: str, 
                 member.same_zone = record.zone in zones
 
 
+def name_members_by_disk(reply: pb.GetCopysetsReply, tables: Tables) -> None:
+    """Replace the IDs of chunkserver processes with those of their disks, which administrators know."""
+    for described in reply.copysets if tables.further_processes else ():
+        described.leader = tables.disk_of(described.leader)
+        described.learners[:] = [tables.disk_of(each) for each in described.learners]
+        for member in described.members:
+            member.chunkserver_id = tables.disk_of(member.chunkserver_id)
+
+
 def servers(context: MdsContext) -> list[pb.ServerInfo]:
     """Summarize the chunkservers and metaservers that are not retired, by machine and zone."""
     now = context.clock.monotonic()
     found: dict[tuple[str, str], pb.ServerInfo] = {}
-    for record in context.tables.chunkservers.values():
+    for processes in context.tables.disks():
+        record = processes[0]
         if record.admin == RETIRED:
             continue
         info = found.setdefault((record.server, record.zone), pb.ServerInfo(name=record.server, zone=record.zone))
         if record.pool not in info.pools:
             info.pools.append(record.pool)
-        is_online = context.monitor.online(record.id, now) is OnlineState.ONLINE
+        is_online = find_condition(context.monitor, processes, now).online is OnlineState.ONLINE
         if record.kind == BLOCK:
             info.chunkservers += 1
             info.online += is_online

@@ -48,6 +48,10 @@ async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> di
     groups: dict[tuple[int, tuple[int, ...], tuple[int, ...], bool], list[CopysetKey]] = {}
     # The number of zones that each copyset of a pool must span.
     zones = {pool.id: pool.zones for pool in context.tables.pools.values()}
+
+    def disks_of(processes: Iterable[int]) -> tuple[int, ...]:
+        return tuple(sorted(set(map(context.tables.disk_of, processes))))
+
     async for key, record in cooperatively(list(context.tables.copysets.items()), 200):
         members = healthy = tuple(sorted(record.members))
         available = True
@@ -57,7 +61,7 @@ async def _add_replica_sets(context: MdsContext, reply: pb.PlacementReply) -> di
             healthy = tuple(m for m in members if m not in impaired and monitor.online(m, now) is OnlineState.ONLINE)
             # With `allow_handover`, a copyset that has only just lost its leader still counts as available.
             available = monitor.is_available(record, now, allow_handover=True)
-        groups.setdefault((record.pool, members, healthy, available), []).append(key)
+        groups.setdefault((record.pool, disks_of(members), disks_of(healthy), available), []).append(key)
     async for (pool, members, healthy, available), keys in cooperatively(groups.items(), 200):
         reply.replica_sets.add(
             pool_id=pool, members=members, healthy=healthy, available=available, copysets=len(keys), zones=zones[pool]

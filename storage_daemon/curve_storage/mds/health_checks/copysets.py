@@ -64,7 +64,7 @@ def _check_lagging_replicas(context: MdsContext, survey: CopysetSurvey) -> Itera
             f"{describe_server(context.tables.chunkservers[chunkserver_id])} is running, but lacks the latest writes "
             f"of {len(groups)} copysets: {list_copysets(groups)}. Do not stop any other chunkserver. Unless it is "
             "catching up after an outage, check its disk and network, or drain it: "
-            f"curve chunkserver drain {shell_word(chunkserver_id)}",
+            f"curve chunkserver drain {shell_word(context.tables.disk_of(chunkserver_id))}",
             chunkserver_id=chunkserver_id,
             pool_id=local_pool_id(context, chunkserver_id),
         )
@@ -81,7 +81,7 @@ def _check_drains(context: MdsContext, survey: CopysetSurvey) -> Iterable[Health
             "drain_stuck",
             f"{describe_server(record)} cannot be drained: no chunkserver in {place} "
             f"can take {len(groups)} of its copysets: {list_copysets(groups)}. Add a chunkserver, or cancel the "
-            f"drain: curve chunkserver activate {shell_word(chunkserver_id)}",
+            f"drain: curve chunkserver activate {shell_word(record.disk_id)}",
             chunkserver_id=chunkserver_id,
             pool_id=local_pool_id(context, chunkserver_id),
         )

@@ -65,7 +65,7 @@ def check_chunkserver(
     online = context.monitor.online(record.id, now)
     state = context.monitor.servers.get(record.id)
     silent_seconds = now - (state.last_seen if state else context.monitor.started)
-    copysets = len(context.tables.copysets_of.get(record.id, ()))
+    copysets = len(context.tables.copysets_on_disk(record.id))
     moves = f"not being moved, because {obstacle}" if obstacle else "being moved"
     recovery = f"its {copysets} copysets are {moves}" if copysets else "it holds no copysets"
     if state is not None and state.beat.disk is DiskState.ERROR:
@@ -78,15 +78,15 @@ def check_chunkserver(
         yield HealthReason(
             "disk_error",
             f"{describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a "
-            f"common cause. Then run `curve chunkserver activate {shell_word(record.id)}`, or if the disk is faulty, "
-            f"`curve chunkserver drain {shell_word(record.id)}`",
+            f"common cause. Then run `curve chunkserver activate {shell_word(record.disk_id)}`, or if the disk is "
+            f"faulty, `curve chunkserver drain {shell_word(record.disk_id)}`",
         )
     # A failing disk that is still READWRITE gets here only when its failures are too old to count.
     elif failing_disks.is_failing(record) and record.admin != READWRITE:
         yield HealthReason(
             "disk_error",
             f"{describe_failures(record)}. Replace it; {recovery}. If the disk is healthy, run: "
-            f"curve chunkserver activate {shell_word(record.id)}",
+            f"curve chunkserver activate {shell_word(record.disk_id)}",
         )
     # The advice of the next two branches, to drain the disk or to wait for a rebuild, does not fit one that is already
     # being drained.
@@ -103,7 +103,7 @@ def check_chunkserver(
         yield HealthReason(
             "chunkserver_offline",
             f"{describe_server(record)} has sent no heartbeat for {silent_seconds:.0f} s and is considered "
-            f"offline; {recovery}. Restart it, or drain it: curve chunkserver drain {shell_word(record.id)}",
+            f"offline; {recovery}. Restart it, or drain it: curve chunkserver drain {shell_word(record.disk_id)}",
         )
     elif online is OnlineState.UNSTABLE:
         left = max(0.0, context.config.heartbeat.offline_after - silent_seconds)

@@ -6,7 +6,7 @@ A `ChunkServerRecord` also describes a metaserver, and an `EntryRecord` here is 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, EntryRecord
@@ -33,6 +33,18 @@ class HealthReason:
     volume_ids: tuple[int, ...] = ()
 
 
+def merge_by_disk(context: MdsContext, reasons: Iterable[HealthReason]) -> list[HealthReason]:
+    """Attribute each reason to a disk instead of a process, and keep one if several of its processes have the same."""
+    merged = []
+    reporters: dict[tuple[int, str, tuple[int, ...]], int] = {}
+    for reason in reasons:
+        disk = context.tables.disk_of(reason.chunkserver_id)
+        reporter = reporters.setdefault((disk, reason.code, reason.volume_ids), reason.chunkserver_id)
+        if reporter == reason.chunkserver_id:
+            merged.append(replace(reason, chunkserver_id=disk))
+    return merged
+
+
 def local_pool_id(context: MdsContext, chunkserver: int) -> int:
     """Return the ID of a chunkserver's pool if that exists and is local, and otherwise 0."""
     pool = context.tables.pool_named(context.tables.chunkservers[chunkserver].pool)
@@ -42,7 +54,7 @@ def local_pool_id(context: MdsContext, chunkserver: int) -> int:
 def describe_server(record: ChunkServerRecord) -> str:
     """Describe a chunkserver or metaserver for a message, with its ID, server and address."""
     kind = "chunkserver" if record.kind == BLOCK else "metaserver"
-    return f"{kind} {record.id} (server {record.server}, {record.address or 'address unknown'})"
+    return f"{kind} {record.disk_id} (server {record.server}, {record.address or 'address unknown'})"
 
 
 def join_truncated(items: list[str]) -> str:

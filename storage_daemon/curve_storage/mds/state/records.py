@@ -436,7 +436,10 @@ class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
-    """A registered chunkserver or metaserver, which corresponds to one disk.
+    """A registered chunkserver or metaserver.
+
+    It corresponds to one disk, unless several processes serve that disk. Each then has a record, and they agree in
+    their server, zone, pool, administrative state and disk failures.
 
     Attributes:
         secret: The secret in the disk's identity file.
@@ -452,6 +455,8 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
             itself is recognized; see `topology.disk_rollback`.
         may_return: It was retired only because it seemed to be lost with its local pool, and is used again if it works.
+        process: Its number among the processes of its disk.
+        first_process_id: The ID of the first of those, or 0 if it is the first.
     """
 
     id: int
@@ -474,6 +479,13 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     kind: int = BLOCK
     kept_ms: int = 0
     may_return: bool = False
+    process: int = 1
+    first_process_id: int = 0
+
+    @property
+    def disk_id(self) -> int:
+        """The ID under which administrators see its disk."""
+        return self.first_process_id or self.id
 
     @property
     def place(self) -> Place:

@@ -103,6 +103,8 @@ class Tables:
 
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
+    # For each disk that has several processes, the IDs of all but the first.
+    further_processes: dict[int, set[int]] = field(default_factory=dict)
     # Increases whenever the address of a chunkserver changes.
     address_version: int = 0
     pools: dict[int, PoolRecord] = field(default_factory=dict)
@@ -338,6 +340,7 @@ class Tables:
             case ChunkServerRecord():
                 del self.chunkservers[record.id]
                 del self.by_uuid[record.uuid]
+                self.further_processes.get(record.disk_id, set()).discard(record.id)
                 self.address_version += 1
             case CopysetRecord():
                 key = (record.pool, record.id)
@@ -371,6 +374,8 @@ class Tables:
             del self.by_uuid[old.uuid]
         self.chunkservers[record.id] = record
         self.by_uuid[record.uuid] = record.id
+        if record.first_process_id:
+            self.further_processes.setdefault(record.first_process_id, set()).add(record.id)
         if old is None or old.address != record.address:
             self.address_version += 1
         if old is None or old.zone != record.zone:
@@ -554,6 +559,33 @@ class Tables:
             width = len({member for key in keys for member in self.copysets[key].members} - {chunkserver})
             self._scatter_widths[chunkserver] = self.versions[chunkserver], width
         return width
+
+    def disk_of(self, chunkserver: int) -> int:
+        """Return the ID of the disk that a chunkserver process serves. An unknown ID is returned unchanged."""
+        record = self.chunkservers.get(chunkserver)
+        return record.disk_id if record else chunkserver
+
+    def processes_of(self, chunkserver: int) -> list[ChunkServerRecord]:
+        """Return the records of all processes on the disk of a chunkserver, starting with the first process."""
+        disk = self.disk_of(chunkserver)
+        ids = (disk, *sorted(self.further_processes.get(disk, ())))
+        return [self.chunkservers[each] for each in ids if each in self.chunkservers]
+
+    def disks(self) -> list[list[ChunkServerRecord]]:
+        """Return the records of each disk's processes, in the order of the disks' IDs."""
+        return [self.processes_of(disk) for disk in sorted({each.disk_id for each in self.chunkservers.values()})]
+
+    def copysets_on_disk(self, chunkserver: int) -> set[CopysetKey]:
+        """Return the copysets of all processes on the disk of a chunkserver."""
+        ids = {chunkserver, *(each.id for each in self.processes_of(chunkserver))}
+        return {key for each in ids for key in self.copysets_of.get(each, ())}
+
+    def disk_scatter_width(self, disk: int) -> int:
+        """Return the number of other disks with which this one shares a copyset."""
+        if not self.further_processes:
+            return self.scatter_width(disk)
+        members = {member for key in self.copysets_on_disk(disk) for member in self.copysets[key].members}
+        return len(set(map(self.disk_of, members)) - {disk})
 
     def address_of(self, chunkserver: int) -> str:
         record = self.chunkservers.get(chunkserver)

@@ -10,11 +10,14 @@ The administrative state of a disk is `ChunkServerRecord.admin`:
 
 Apart from the last row, retirement is permanent. To *abandon* a local pool is to delete it with its volumes, because
 its disk is lost.
+
+If several processes serve a disk, each change applies to all of them in one transaction.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import msgspec
 
@@ -28,7 +31,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import relocation
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.topology import pending_moves
-from curve_storage.mds.topology.registry import check_fits_pool
+from curve_storage.mds.topology.registry import check_fits_pool, with_state_of_disk
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_view
 from curve_storage.mds.view.reports import ServerReport
@@ -50,12 +53,13 @@ class AdminStates:
         With `require_destination`, a drain that could not finish with the present chunkservers is refused.
         """
         async with self._context.topology_lock:
-            record = self._context.tables.chunkservers.get(chunkserver)
-            if record is None:
+            processes = self._context.tables.processes_of(chunkserver)
+            if not processes:
                 raise NotFound(
                     "no such chunkserver", where=f"chunkserver {chunkserver}", todo="List them: curve chunkserver list"
                 )
-            has_history_to_clear = admin == READWRITE and (record.disk_failures or record.kept_ms)
+            record = processes[0]
+            has_history_to_clear = admin == READWRITE and any(each.disk_failures or each.kept_ms for each in processes)
             if record.admin == admin and not has_history_to_clear:
                 return
             if record.admin == RETIRED:
@@ -65,7 +69,8 @@ class AdminStates:
                     todo="Empty its data directory and start it, so that it registers as a new chunkserver",
                 )
             if admin == RETIRED:
-                self._check_empty(record)
+                for each in processes:
+                    self._check_empty(each)
             if admin not in (READWRITE, PENDING, RETIRED):
                 raise InvalidArgument(
                     f"the requested chunkserver state {admin} is not known", where=record.address, todo=""
@@ -73,32 +78,34 @@ class AdminStates:
             if admin == PENDING and require_destination:
                 self._check_destination(record)
             if admin == READWRITE:
-                record = msgspec.structs.replace(failing_disks.clear_failures(record), kept_ms=0)
-            await self._context.state.commit(msgspec.structs.replace(record, admin=admin))
+                processes = [
+                    msgspec.structs.replace(failing_disks.clear_failures(each), kept_ms=0) for each in processes
+                ]
+            await self._context.state.commit(*(msgspec.structs.replace(each, admin=admin) for each in processes))
             self._context.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": admin})
 
     def _check_empty(self, record: ChunkServerRecord) -> None:
         """Raise an error if a chunkserver has replicas, or may be about to get one."""
-        chunkserver = record.id
-        copysets = len(self._context.tables.copysets_of.get(chunkserver, ()))
+        chunkserver = record.disk_id
+        copysets = len(self._context.tables.copysets_on_disk(chunkserver))
         if copysets:
             raise FailedPrecondition(
                 f"chunkserver {chunkserver} still holds {copysets} copysets",
                 where=record.address,
-                todo=f"Run `curve chunkserver drain {shell_word(record.id)}` and wait until it is empty",
+                todo=f"Run `curve chunkserver drain {shell_word(chunkserver)}` and wait until it is empty",
             )
-        if pending_moves.reports_missing(self._context, chunkserver):
+        if pending_moves.reports_missing(self._context, record.id):
             raise Unavailable(
                 f"cannot retire chunkserver {chunkserver} yet: this MDS has just become leader and does not know "
                 "whether a replica is being moved to it",
                 where=record.address,
                 todo="Retry in a few seconds",
             )
-        if pending_moves.is_move_target(self._context, chunkserver):
+        if pending_moves.is_move_target(self._context, record.id):
             raise FailedPrecondition(
                 f"a copyset is being moved to chunkserver {chunkserver}",
                 where=record.address,
-                todo=f"Run `curve chunkserver drain {shell_word(record.id)}`: it is retired when it is empty",
+                todo=f"Run `curve chunkserver drain {shell_word(chunkserver)}`: it is retired when it is empty",
             )
 
     def _check_destination(self, record: ChunkServerRecord) -> None:
@@ -113,7 +120,10 @@ class AdminStates:
             )
         # Running moves (`steps`) and the limit on concurrent copies (`per_node`) only delay a drain, and are ignored.
         view = build_view(context.tables, context.monitor, steps={}, now=now, per_node=1)
-        immovable = relocation.find_immovable(view, record.id)
+        processes = [each.id for each in context.tables.processes_of(record.id)]
+        for process in processes:
+            view.nodes[process] = replace(view.nodes[process], draining=True)
+        immovable = [group for process in processes for group in relocation.find_immovable(view, process)]
         if not immovable:
             return
         kind = "chunkserver" if record.kind == BLOCK else "metaserver"
@@ -141,9 +151,10 @@ class AdminStates:
         because of repeated failures may turn out to be healthy, and its chunkserver must be able to start again.
         """
         retired = []
-        for record in list(self._context.tables.chunkservers.values()):
+        for processes in self._context.tables.disks():
+            record = processes[0]
             is_drain_requested = record.admin == PENDING and not failing_disks.is_failing(record)
-            if is_drain_requested and self._is_certainly_empty(record.id):
+            if is_drain_requested and all(self._is_certainly_empty(each.id) for each in processes):
                 await self.set_state(record.id, RETIRED)
                 retired.append(record.id)
         return retired
@@ -165,6 +176,10 @@ class AdminStates:
         def with_failure() -> ChunkServerRecord:
             """Return the record with the failure added, or the stored record itself if the failure is not new."""
             record = self._context.tables.chunkservers[chunkserver]
+            if len(self._context.tables.processes_of(chunkserver)) > 1 and failing_disks.is_echo(
+                record, beat.failed_ms
+            ):
+                return record
             every = self._context.tables.chunkservers.values()
             return failing_disks.record_failure(record, beat.failed_ms, beat.failure, self._context.now_ms(), every)
 
@@ -176,7 +191,8 @@ class AdminStates:
             after = with_failure()
             if after is record:
                 return
-            await self._context.state.commit(after)
+            processes = self._context.tables.processes_of(chunkserver)
+            await self._context.state.commit(*(with_state_of_disk(each, after) for each in processes))
         event = "disk_failed" if after.admin == record.admin else "draining_repeatedly_failing_disk"
         self._context.on_event(
             event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)}

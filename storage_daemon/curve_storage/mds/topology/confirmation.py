@@ -108,6 +108,9 @@ class Confirmation:
         return min(known, 1) if waited < beat.offline_after else 0
 
     def _known(self) -> set[int]:
-        """Return the chunkservers that could have seen newer metadata: all but the retired and the new ones."""
+        """Return the chunkservers that could have seen newer metadata: all but the retired and the new ones.
+
+        A disk with several processes counts once.
+        """
         servers = self._context.tables.chunkservers.values()
-        return {record.id for record in servers if record.admin != RETIRED} - self._new
+        return {record.id for record in servers if record.admin != RETIRED and record.id == record.disk_id} - self._new

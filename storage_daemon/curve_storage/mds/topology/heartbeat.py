@@ -91,6 +91,10 @@ class HeartbeatHandler:
         if beat.now_ms:
             context.clock.record_sample(record.server, beat.now_ms / 1000, self._count_servers)
         state = context.monitor.on_heartbeat(chunkserver, beat, now, context.clock.wall())
+        if beat.disk is DiskState.ERROR:
+            # The disk's other processes are killed without a report of their own.
+            for process in context.tables.processes_of(chunkserver):
+                context.monitor.on_heartbeat(process.id, beat, now, context.clock.wall())
         for key, replica in replicas:
             context.monitor.report(chunkserver, key, replica)
         if full:

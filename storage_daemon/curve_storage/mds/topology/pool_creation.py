@@ -24,6 +24,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import BLOCK, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.topology import placement
 from curve_storage.mds.topology.pool_growth import MAX_COPYSETS, as_candidates, copysets_per_disk
+from curve_storage.mds.topology.registry import check_separate_disks
 from curve_storage.mds.view.builder import build_chunkserver_view
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
 from curve_storage.untrusted import shell_word
@@ -95,6 +96,9 @@ class PoolCreation:
                 if pool.complete:
                     return pool
             self._check_name_unambiguous(name)
+            for record in self._context.tables.chunkservers.values():
+                if record.place == (kind, name):
+                    check_separate_disks(record, replicas=replicas, zones=zones)
             # A resumed creation plans all copysets again, but stores only those whose numbers are missing.
             plan = await self._plan_copysets(request)
             if pool is None:

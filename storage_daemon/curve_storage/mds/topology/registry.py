@@ -14,6 +14,9 @@ guard* (`metadata_version`) compares marks with etcd, and stops the MDS from ser
     no      yes     ours, and the loss is accepted      registered with its old ID
     no      yes     ours, and the loss is not accepted  refused, and the MDS stops serving
     no      yes     another cluster's                   refused
+
+If several processes serve a disk, each registers in this way, and the others prove with the secret of the first that
+they belong to it. They all have the same zone, which keeps the replicas of a copyset on separate disks.
 """
 
 from __future__ import annotations
@@ -69,6 +72,10 @@ class Registration:
     """The disk's *age*, or 0 if it has none. This counter only grows, so a lower value reveals a reverted disk."""
     id: int = 0
     """The chunkserver ID stored on the disk, or 0 for a new disk."""
+    process: int = 1
+    """The number of the process. If it is not the disk's first, the next two fields identify that one."""
+    first_process_id: int = 0
+    first_process_secret: str = ""
 
     @property
     def pool_or_default(self) -> str:
@@ -208,10 +215,35 @@ class TopologyRegistry:
             kind=registration.kind,
             level=registration.level,
         )
+        if registration.first_process_id:
+            record = self._join_disk(record, registration)
         check_fits_pool(self._context.tables, record)
         await self._context.state.commit(record)
         self._context.on_event("chunkserver_registered", {"chunkserver": record.id, "address": record.address})
         return record
+
+    def _join_disk(self, record: ChunkServerRecord, registration: Registration) -> ChunkServerRecord:
+        """Return a new record as that of a further process on a registered disk, or raise an error if it cannot be."""
+        tables = self._context.tables
+        # After a restore of the metadata, the record of the first process may be missing too, until it registers.
+        if registration.first_process_id not in tables.chunkservers:
+            raise Unavailable("the first process of this disk has not registered yet", where=registration.address)
+        first = self.authenticate(registration.first_process_id, registration.first_process_secret)
+        if first.admin == RETIRED or first.first_process_id or first.place != record.place:
+            raise FailedPrecondition(
+                f"cannot add a process to chunkserver {first.disk_id}: it is retired, or not in pool {record.pool}",
+                where=registration.address,
+                todo="Set its pool back, or if it is retired, empty its data directory",
+            )
+        if any(each.process == registration.process for each in tables.processes_of(first.id)):
+            raise FailedPrecondition(
+                f"chunkserver {first.id} has lost the data directory of its process {registration.process}",
+                where=registration.address,
+                todo=f"Run `curve chunkserver drain {shell_word(first.id)}`, and empty the disk when it is retired",
+            )
+        return with_state_of_disk(
+            msgspec.structs.replace(record, process=registration.process, first_process_id=first.id), first
+        )
 
     async def _free_id(self) -> int:
         """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
@@ -271,7 +303,9 @@ class TopologyRegistry:
         )
         check_fits_pool(self._context.tables, changed)
         if changed != record:
-            await self._context.state.commit(changed)
+            # If a disk were in two zones for a moment, it could be given two replicas of one copyset.
+            others = (each for each in self._context.tables.processes_of(record.id) if each.id != record.id)
+            await self._context.state.commit(changed, *(with_state_of_disk(each, changed) for each in others))
         return changed
 
     async def _take_address(self, record: ChunkServerRecord) -> None:
@@ -315,6 +349,30 @@ class TopologyRegistry:
                 self._context.on_event("chunkserver_moved", {"chunkserver": record.id, "address": changed.address})
 
 
+def with_state_of_disk(record: ChunkServerRecord, source: ChunkServerRecord) -> ChunkServerRecord:
+    """Return a process's record with the fields that describe its disk taken from `source`, a process of that disk."""
+    return msgspec.structs.replace(
+        record,
+        server=source.server,
+        zone=source.zone,
+        admin=source.admin,
+        disk_failures=source.disk_failures,
+        disk_failure=source.disk_failure,
+        forgiven_ms=source.forgiven_ms,
+    )
+
+
+def check_separate_disks(record: ChunkServerRecord, *, replicas: int, zones: int) -> None:
+    """Raise FailedPrecondition if a pool could place two replicas of a copyset on the processes of this one's disk."""
+    if record.first_process_id and record.admin != RETIRED and (zones < replicas or record.is_local):
+        raise FailedPrecondition(
+            f"chunkserver {record.disk_id} cannot have several processes in pool {record.pool}: that needs a pool that "
+            "is not local, and has each replica in another zone",
+            where=record.address,
+            todo="Give the pool's chunkservers one process, or use a pool with as many zones as replicas",
+        )
+
+
 def check_fits_pool(tables: Tables, record: ChunkServerRecord) -> None:
     """Raise FailedPrecondition if the daemon's zone, kind or machine conflicts with its pool."""
     if record.is_local and record.kind != BLOCK:
@@ -323,8 +381,10 @@ def check_fits_pool(tables: Tables, record: ChunkServerRecord) -> None:
             where=record.address,
             todo="Correct `pool` in the daemon's configuration",
         )
+    if (pool := tables.pool_named(record.pool)) is not None:
+        check_separate_disks(record, replicas=pool.replicas, zones=pool.zones)
     for other in tables.chunkservers.values():
-        if other.id == record.id or other.admin == RETIRED or other.pool != record.pool:
+        if other.disk_id == record.disk_id or other.admin == RETIRED or other.pool != record.pool:
             continue
         if record.is_local and other.machine != record.machine:
             raise FailedPrecondition(

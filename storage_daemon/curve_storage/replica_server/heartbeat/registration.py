@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import NamedTuple
 
 from curve_storage import __version__
 from curve_storage.errors import CurveError
@@ -17,8 +18,28 @@ from curve_storage.telemetry import logs
 
 _TIMEOUT = 5.0
 _RETRY_DELAY_SECONDS = 1.0
+_POLL_SECONDS = 0.05
 
 log = logs.get("registration")
+
+
+class DiskProcess(NamedTuple):
+    """A process's place among those that serve one disk.
+
+    Attributes:
+        number: Its position, from 1.
+        first_data: The data directory of the first process, whose identity is also that of the disk.
+    """
+
+    number: int
+    first_data: Path
+
+
+async def wait_for_first_process(process: DiskProcess) -> DiskIdentity:
+    """Return the identity of the disk's first process, as soon as the MDS has given it an ID."""
+    while not (first := identity_file.peek(process.first_data)).registered:
+        await asyncio.sleep(_POLL_SECONDS)
+    return first
 
 
 async def register(
@@ -31,6 +52,8 @@ async def register(
     capacity: int,
     kind: mds_pb2.PoolKind.ValueType,
     kept_ms: int,
+    process: int = 1,
+    first: DiskIdentity | None = None,
 ) -> DiskIdentity:
     """Register the disk, store the identity that the MDS assigns, and return it.
 
@@ -40,6 +63,8 @@ async def register(
         mark: The newest metadata version that this disk has stored.
         kind: The kind of pool that the server can serve.
         kept_ms: A counter that dates the disk's content, by which the MDS notices a disk restored from an old copy.
+        process: The number of this process, if several serve the disk.
+        first: The identity of the first of those, unless it is this one.
 
     Raises:
         FailedPrecondition: The disk belongs to another cluster.
@@ -64,6 +89,10 @@ async def register(
         level=LEVEL,
         mark=mds_pb2.MetadataMark(cluster_id=identity.cluster_id, term=mark.term, stamp=mark.stamp),
     )
+    if first is not None:
+        request.process = process
+        request.first_process_id = first.chunkserver_id
+        request.first_process_secret = first.secret
     while True:
         try:
             reply = await mds.topology.RegisterChunkServer(request, timeout=_TIMEOUT)

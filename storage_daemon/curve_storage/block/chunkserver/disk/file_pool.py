@@ -83,11 +83,21 @@ class PoolStatus:
 
 
 class ChunkPool:
-    """The preallocated chunk files of one disk. `log_size` is the space in bytes to leave for the WAL."""
+    """The preallocated chunk files of one disk. `log_size` is the space in bytes to leave for the WAL.
+
+    If several processes serve the disk, each has its own pool, and `share` replaces the size in `config`.
+    """
 
     def __init__(
-        self, root: Path, config: ChunkFilesConfig, on_failed: Callable[[CurveError], None], *, log_size: int = 0
+        self,
+        root: Path,
+        config: ChunkFilesConfig,
+        on_failed: Callable[[CurveError], None],
+        *,
+        log_size: int = 0,
+        share: pool_size.PoolSize | None = None,
     ):
+        self._share = share
         self._config = config
         self._on_failed = on_failed
         self._files = FreeFiles(root, sparse=config.sparse)
@@ -151,7 +161,11 @@ class ChunkPool:
         self._files.scan()
         self._total = used + self._files.free_count + self._files.dirty_count
         self._space.scan()
-        if isinstance(self._config.size, str):
+        if self._share is not None:
+            self._provisional = self._share
+            self._size = self._share.files
+            self._space.is_shared = self._share.is_shared
+        elif isinstance(self._config.size, str):
             self._resolve_percentage(self._config.size)
 
     def _resolve_percentage(self, setting: str) -> None:
@@ -499,6 +513,7 @@ class ChunkPool:
 
     def _store_size(self) -> None:
         """Save a newly calculated size, which is final now that preallocation has finished."""
-        if self._provisional is not None:
+        # A share is calculated at every start, from the stored size of the whole disk.
+        if self._provisional is not None and self._share is None:
             pool_size.store(self._root, replace(self._provisional, files=self._size))
-            self._provisional = None
+        self._provisional = None

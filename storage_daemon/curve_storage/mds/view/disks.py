@@ -1,0 +1,34 @@
+"""Describe each disk as administrators see it, which is as one, however many processes serve it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from curve_storage.mds.state.records import ChunkServerRecord
+from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState
+
+_WORST_FIRST = (DiskState.ERROR, DiskState.FULL, DiskState.FORMATTING, DiskState.NORMAL)
+
+
+class DiskCondition(NamedTuple):
+    """The condition of a disk, which is in each respect that of its worst process.
+
+    Attributes:
+        last_seen_wall: The wall time of the last heartbeat, or 0 if there has been none.
+    """
+
+    online: OnlineState
+    state: DiskState
+    format_percent: int
+    last_seen_wall: float
+
+
+def find_condition(monitor: ClusterMonitor, processes: Sequence[ChunkServerRecord], now: float) -> DiskCondition:
+    reports = [monitor.servers.get(each.id) for each in processes]
+    return DiskCondition(
+        online=max((monitor.online(each.id, now) for each in processes), key=lambda online: online.value),
+        state=min((each.beat.disk if each else DiskState.NORMAL for each in reports), key=_WORST_FIRST.index),
+        format_percent=min(each.beat.format_percent if each else 0 for each in reports),
+        last_seen_wall=min(each.last_seen_wall if each else 0.0 for each in reports),
+    )

@@ -1,0 +1,128 @@
+"""Tests for the division of a disk among several processes, and for the pages that combine theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+import pytest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+
+from curve_storage.block.chunkserver.config import ChunkServerConfig
+from curve_storage.block.chunkserver.disk import pool_size
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.processes import shares
+from curve_storage.block.chunkserver.processes.endpoint import combine_credentials, combine_metrics
+from curve_storage.block.chunkserver.processes.supervisor import directory_of
+from curve_storage.errors import ConfigError
+from curve_storage.startup.config import parse
+from curve_storage.telemetry.credentials import CredentialReport
+
+
+def disk(data: Path, size: str | int, processes: int, **more: object) -> ChunkServerConfig:
+    files = {"size": size, "sparse": True}
+    log = {"max_size": 4 * FILE_SIZE}
+    settings = {"data": data, "mds": ["mds:1"], "processes": processes, "chunk_files": files, "log": log, **more}
+    return parse(ChunkServerConfig, settings, where="test")
+
+
+def assign(config: ChunkServerConfig) -> list[pool_size.PoolSize]:
+    return shares.assign(config, [directory_of(config.data, n) for n in range(1, config.processes + 1)])
+
+
+def preallocate(config: ChunkServerConfig, sizes: Sequence[pool_size.PoolSize | None]) -> list[ChunkPool]:
+    pools = []
+    for number, share in enumerate(sizes, start=1):
+        data = directory_of(config.data, number)
+        pools.append(pool := ChunkPool(data / "pool", config.chunk_files, print, share=share))
+        pool.scan(len(list(data.glob("copysets/*/chunk_*"))))
+        while pool.step():
+            pass
+    return pools
+
+
+@pytest.mark.parametrize(
+    ("used", "expected"),
+    [
+        ([0, 0, 0, 0], [100, 100, 100, 100]),
+        ([50, 60, 40, 55], [100, 100, 100, 100]),
+        ([240, 0, 0, 0], [260, 46, 47, 47]),
+        ([0, 400, 0, 0], [2, 400, 2, 2]),
+    ],
+)
+def test_shares_are_equal_unless_a_process_stores_too_much(used: list[int], expected: list[int]) -> None:
+    assert shares.divide(400, used) == expected
+
+
+def test_added_processes_take_free_files_from_the_first_and_leave_its_chunks(tmp_path: Path) -> None:
+    (pool,) = preallocate(disk(tmp_path, 40 * FILE_SIZE, 1), [None])
+    copyset = tmp_path / "copysets" / "1"
+    copyset.mkdir(parents=True)
+    for number in range(24):
+        pool.take(copyset / f"chunk_{number}")
+    config = disk(tmp_path, 40 * FILE_SIZE, 4)
+    pools = preallocate(config, assign(config))
+    assert [each.status().total for each in pools] == [26, 4, 5, 5]
+    assert len(list(copyset.iterdir())) == 24
+
+
+def test_layers_of_snapshots_count_as_used_space(tmp_path: Path) -> None:
+    copyset = tmp_path / "copysets" / "1"
+    copyset.mkdir(parents=True)
+    (copyset / "layer_1").write_bytes(b"x" * 4 * FILE_SIZE)
+    assert [each.files for each in assign(disk(tmp_path, 6 * FILE_SIZE, 2))] == [4, 2]
+
+
+def test_percentage_counts_the_free_space_once_and_leaves_room_for_each_log(tmp_path: Path) -> None:
+    (tmp_path / "pool").mkdir()
+    pool_size.store(tmp_path / "pool", pool_size.PoolSize("50%", 44, is_shared=False, disk_bytes=1 << 60))
+    config = disk(tmp_path, "50%", 2)
+    for _start in range(2):
+        assert [each.status().total for each in preallocate(config, assign(config))] == [20, 20]
+
+
+def test_disk_that_is_too_small_for_its_processes_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="cannot divide the disk among 4 processes"):
+        assign(disk(tmp_path, 7 * FILE_SIZE, 4))
+
+
+def test_disk_of_a_local_pool_has_one_process(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="local pool"):
+        disk(tmp_path, "auto", 2, pool="fast@node")
+
+
+def metrics_page(operation: str, value: float) -> bytes:
+    registry = CollectorRegistry()
+    Counter("curve_bytes", "Bytes", ["operation"], registry=registry).labels(operation).inc(value)
+    Histogram("curve_sync_seconds", "Syncs", registry=registry).observe(value)
+    for name in ("curve_chunks", "curve_format_ratio", "curve_longest_lag_seconds"):
+        Gauge(name, "A gauge", registry=registry).set(value)
+    Gauge("curve_build_info", "Always 1", registry=registry).set(1)
+    return generate_latest(registry)
+
+
+def test_metrics_describe_the_disk_as_a_single_process_would() -> None:
+    page = combine_metrics([metrics_page("read", 1), metrics_page("a } b", 2), metrics_page("read", 6)])
+    families = list(text_string_to_metric_families(page.body.decode()))
+    assert len({each.name for each in families}) == len(families)
+    values = {(each.name, *each.labels.values()): each.value for family in families for each in family.samples}
+    expected = {
+        ("curve_bytes_total", "read"): 7,
+        ("curve_bytes_total", "a } b"): 2,
+        ("curve_sync_seconds_sum",): 9,
+        ("curve_sync_seconds_bucket", "2.5"): 2,
+        ("curve_chunks",): 9,
+        ("curve_format_ratio",): 3,
+        ("curve_longest_lag_seconds",): 6,
+        ("curve_build_info",): 1,
+    }
+    assert expected.items() <= values.items()
+
+
+def test_credentials_are_reported_only_when_every_process_uses_them() -> None:
+    reports = [CredentialReport(["ca", "new"], ["pem"], "Encrypt", 1), CredentialReport(["ca"], [], "", 2)]
+    page = combine_credentials([msgspec.json.encode(each) for each in reports])
+    assert msgspec.json.decode(page.body, type=CredentialReport) == CredentialReport(["ca"], [], "", 3)
