@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from crc32c import crc32c
 
+from curve_storage.block.chunkserver.disk import chunk_file
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.client.nearest_reads import MAX_ROUTE_AGE_SECONDS
 from curve_storage.block.client.replica_speed import MAX_AVOID_SECONDS
@@ -258,9 +259,13 @@ async def test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time(sit
     await predecessor.write(0, block("c"))
     await site.announce_commit(site.far)
     site.corrupt_first_block()
-    first = await read(device)
-    await site.pause_applying(site.near, False)
-    assert (first, await read(device)) == ("c", "c")
+    with pytest.MonkeyPatch.context() as patch:
+        # Every read finds its data in the page cache, because one in a thread would wait for the hung disk.
+        patch.setattr(chunk_file, "_nowait", 0)
+        first = await read(device)
+        await site.pause_applying(site.near, False)
+        assert (first, await read(device)) == ("c", "c")
+    assert site.near.server.copysets.by_group[site.group].fetches
 
 
 @on_site

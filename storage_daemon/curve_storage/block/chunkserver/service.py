@@ -20,6 +20,7 @@ from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.replicated_state import not_allocated_error
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import to_bitmap
+from curve_storage.block.chunkserver.disk.checked_read import read_checked
 from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, TABLE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
@@ -27,7 +28,6 @@ from curve_storage.block.chunkserver.handler_context import HandlerContext, chec
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import (
     ensure_durable,
-    read_checked,
     read_deferred_for_peer,
 )
 from curve_storage.block.chunkserver.leader_client import LeaderClient
@@ -244,7 +244,7 @@ class ChunkService:
                 # The chunk was never written, so every block has the checksum 0 and there is no data.
                 request.reply(bytes(4 * count))
                 return
-            data, bad = await read_checked(copyset, chunk, meta.offset, meta.length)
+            data, bad = await read_checked(copyset.context.threads, chunk, meta.offset, meta.length)
             if data is not None and bad:
                 raise Corruption(
                     f"cannot supply data for a repair: blocks {bad[:8]} are bad on this replica too", where=where

@@ -117,7 +117,7 @@ async def test_file_whose_early_sync_has_failed_never_returns_its_old_data(
     for chunk in range(1, 21):
         apply(machine, parts.write(chunk, 0, block(77), 1 + chunk))
     assert not on_disk
-    assert machine.is_bad(machine.chunks.get(1), 0)
+    assert await machine.find_bad_blocks(1, 0, 1) == [0]
 
 
 async def test_failed_checkpoint_leaves_no_unsynced_file_behind_although_others_are_closed_meanwhile(
@@ -169,7 +169,7 @@ async def test_file_whose_checkpoint_sync_fails_never_returns_its_old_data(
     monkeypatch.setattr(state_machine, "sync_files", lose_pages)
     with pytest.raises(DiskFailed):
         await machine.checkpoint()
-    assert machine.is_bad(machine.chunks.get(1), 0)
+    assert await machine.find_bad_blocks(1, 0, 1) == [0]
 
 
 async def test_files_that_had_to_stay_open_for_a_checkpoint_are_closed_or_counted_after_it(

@@ -29,7 +29,7 @@ from typing import Final
 
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
-from curve_storage.block.chunkserver.copyset.missing_data import MissingData
+from curve_storage.block.chunkserver.copyset.missing_data import MissingData, open_file
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
@@ -69,10 +69,10 @@ def parse_chunk_file_name(name: str) -> int | None:
     return chunk if name == chunk_file_name(chunk) else -1
 
 
-def _open_ahead(path: Path, group: int, chunk: int) -> ChunkFile | None:
+def _open_ahead(path: Path, group: int, chunk: int, missing: bytes) -> ChunkFile | None:
     """Open a chunk file in a thread. Return None on failure, which `ChunkDirectory.get` meets again and reports."""
     try:
-        return ChunkFile.open(path, group, chunk)
+        return open_file(path, group, chunk, missing)
     except (OSError, CurveError):
         return None
 
@@ -199,7 +199,7 @@ class ChunkDirectory:
             raise BlockingIOError
         path = self.path / chunk_file_name(chunk)
         try:
-            chunk_file = ChunkFile.open(path, self.group, chunk)
+            chunk_file = open_file(path, self.group, chunk, self.missing.in_closed_files.get(chunk, b""))
         except OSError as error:
             raise disk_failed(error, path) from error
         self._on_opened(chunk_file)
@@ -237,7 +237,8 @@ class ChunkDirectory:
         opening = self._opening.get(chunk)
         if opening is None:
             path = self.path / chunk_file_name(chunk)
-            opening = asyncio.get_running_loop().run_in_executor(io, _open_ahead, path, self.group, chunk)
+            missing = self.missing.in_closed_files.get(chunk, b"")
+            opening = asyncio.get_running_loop().run_in_executor(io, _open_ahead, path, self.group, chunk, missing)
             self._opening[chunk] = opening
         # Other tasks may be waiting for the same file, so cancelling this one must not cancel the future.
         try:

@@ -19,6 +19,7 @@ the file is closed, and the replica's checkpoint does so across restarts.
 from __future__ import annotations
 
 from collections.abc import Collection
+from pathlib import Path
 
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.disk import block_bitmap
@@ -93,16 +94,11 @@ class MissingData:
         self._unchanged_since[chunk] = peer_index
 
     def on_opened(self, chunk: ChunkFile) -> bool:
-        """Sort the bad blocks of a newly opened file into missing and corrupted ones. May raise DiskFailed.
+        """Sort the bad blocks of a file that `open_file` has returned into missing and corrupted ones.
 
         Return whether the file has blocks that were fetched after the last checkpoint.
         """
         missing = block_bitmap.unpack(self.in_closed_files.pop(chunk.id, b""))
-        for block in missing - chunk.bad:
-            # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without
-            # its data.
-            if chunk.find_bad_blocks(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
-                chunk.mark_bad([block])
         chunk.corrupted = chunk.bad - missing
         return not missing <= chunk.bad
 
@@ -122,6 +118,20 @@ class MissingData:
         self.chunks.discard(chunk)
         self._unchanged_since.pop(chunk, None)
         self.in_closed_files.pop(chunk, None)
+
+
+def open_file(path: Path, group: int, chunk: int, missing: bytes) -> ChunkFile:
+    """Open a chunk file, given its bitmap from `in_closed_files`. This waits for the disk, and is safe in a thread.
+
+    May raise DiskFailed and the errors of `ChunkFile.open`.
+    """
+    file = ChunkFile.open(path, group, chunk)
+    for block in block_bitmap.unpack(missing) - file.bad:
+        # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without its
+        # data.
+        if file.find_bad_blocks(block * BLOCK_SIZE, file.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
+            file.mark_bad([block])
+    return file
 
 
 def _are_all_missing(chunk: ChunkFile, blocks: Collection[int]) -> bool:

@@ -44,7 +44,6 @@ from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.disk.block_bitmap import extents as extents_of
 from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import (
     StoreReadOnly,
@@ -325,22 +324,17 @@ class ReplicaFiles:
         """
         return self.chunks.required_peer_index(chunk_id, blocks, self.applied)
 
-    def is_bad(self, chunk: ChunkFile, block: int) -> bool:
-        """Reread a block from the chunk file and return whether it is corrupt or absent.
-
-        This blocks the event loop, so it is only for repairs. May raise DiskFailed.
-        """
-        offset = block * BLOCK_SIZE
-        return block in chunk.bad or bool(chunk.find_bad_blocks(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
-
-    def install(self, chunk_id: int, first: int, checksums: Sequence[int], data: Buffer) -> int:
+    def install(
+        self, chunk_id: int, first: int, checksums: Sequence[int], data: Buffer, corrupt: Collection[int] = ()
+    ) -> int:
         """Replace bad blocks with another replica's copies, and return how many were replaced.
 
         Blocks that have been rewritten in the meantime are left alone. `checksums` has one item per block, starting at
-        `first`, with 0 for an unwritten block.
+        `first`, with 0 for an unwritten block. `corrupt` has the blocks that fail their checksums at this moment. Those
+        that are marked as bad need not be in it.
 
         Raises:
-            DiskFailed: A read or write failed.
+            DiskFailed: A write failed.
             StoreReadOnly: There is no space for the blocks.
         """
         # `materialize` gives a missing chunk a file in which all blocks are bad. It fails if there is no space.
@@ -353,7 +347,7 @@ class ReplicaFiles:
         repaired = 0
         for position, checksum in enumerate(checksums):
             block = first + position
-            if not self.is_bad(chunk, block):
+            if block not in chunk.bad and block not in corrupt:
                 continue
             if self.has_deferred_writes and self.deferred.covers(chunk_id, block):
                 # The deferred change will replace the block when there is space.

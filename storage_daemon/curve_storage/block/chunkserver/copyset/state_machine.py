@@ -42,7 +42,9 @@ from curve_storage.block.chunkserver.copyset.file_opener import FileOpener
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.replica_files import ReplicaFiles
 from curve_storage.block.chunkserver.copyset.replicated_state import ReplicatedState
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, UnsyncedFile
+from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
+from curve_storage.block.chunkserver.disk.checked_read import read_checked
+from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, ChunkFile, UnsyncedFile
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.disk.writeback import sync_files
@@ -52,10 +54,11 @@ from curve_storage.errors import (
     CurveError,
     DiskFailed,
     StoreReadOnly,
+    Unavailable,
 )
 from curve_storage.replica_server.disk.errors import NO_SPACE, data_lost, disk_failed
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
-from curve_storage.units import CHUNK_SIZE, MiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 _FLUSHES_PER_YIELD: Final = 16
 """How many chunk headers a checkpoint writes before it yields to the event loop."""
@@ -67,6 +70,7 @@ entry 10 wrote a block, 11 discarded it and 12 stored its payload there, a repla
 """
 _AT_ONCE: Final = CheckpointPolicy(1, 0.0)
 """The policy while dirty files take up most of the limit of open files."""
+_MAX_READ_ATTEMPTS: Final = 5
 _REPAIR_TIMEOUT: Final = 2.0
 """Seconds for which a lagging follower waits while the leader repairs blocks that it must send."""
 
@@ -243,6 +247,32 @@ class Copyset(ReplicaFiles):
 
     # ---- Repair
 
+    async def find_bad_blocks(self, chunk_id: int, first: int, count: int) -> list[int]:
+        """Read `count` blocks of a chunk and return the bad ones. The result is current until the caller awaits.
+
+        All blocks of a missing chunk are bad, and none of a chunk that does not exist.
+
+        Raises:
+            Unavailable: The read was interrupted too often.
+            DiskFailed: The read failed.
+        """
+        for _ in range(_MAX_READ_ATTEMPTS):
+            await self.open_chunk(chunk_id)
+            chunk = self.chunks.get(chunk_id)
+            blocks = range(first, first + count)
+            if chunk is None:
+                return list(blocks) if chunk_id in self.chunks.missing_chunks else []
+            if chunk.bad.issuperset(blocks):
+                return list(blocks)
+            data, bad = await read_checked(self.context.threads, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE)
+            if data is not None:
+                return bad
+        raise Unavailable(
+            "cannot verify the blocks: their file keeps being closed or changed",
+            where=f"chunk {chunk_id}",
+            todo="Retry",
+        )
+
     async def try_repair(self, index: int, chunk_id: int, blocks: Sequence[int]) -> bool:
         """Try briefly to repair, from other replicas, blocks that the Raft log entry `index` wrote to a chunk.
 
@@ -257,11 +287,12 @@ class Copyset(ReplicaFiles):
         # of the current term has been applied.
         if peers is None or index > self.applied or self.applied_term != self.term:
             return False
+        if self.chunks.lacks_file(chunk_id):
+            return False
         bad: list[int] = []
         try:
-            await self.open_chunk(chunk_id)
-            chunk = self.chunks.get(chunk_id)
-            bad = [block for block in blocks if chunk is not None and self.is_bad(chunk, block)]
+            for first, count in block_runs(blocks, BLOCKS):
+                bad += await self.find_bad_blocks(chunk_id, first, count)
             await asyncio.wait_for(peers.repair(self, chunk_id, bad, wait_for_peers=False), _REPAIR_TIMEOUT)
         except DiskFailed:
             raise

@@ -161,11 +161,13 @@ class ChunkFile:
         bad: The blocks that must be fetched from another replica.
         dirty: Whether the chunk has changed since the last checkpoint.
         used: Whether the chunk was accessed since `OpenFiles` last considered closing it.
+        version: A number that rises whenever data, checksums or the head in the file change. It shows whether what a
+            thread has read is still current.
     """
 
     __slots__ = (
         "_bitmap", "_changed_pages", "_dirty_blocks", "_flushed_header", "_raw_table", "bad", "corrupted", "dirty",
-        "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "volume",
+        "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "version", "volume",
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
@@ -194,6 +196,7 @@ class ChunkFile:
         # Set when the chunk is deleted or closed. Another object may then represent the same file.
         self.stale = False
         self.used = True
+        self.version = 0
 
     @classmethod
     def open(cls, path: Path, group: int, chunk: int) -> ChunkFile:
@@ -252,6 +255,7 @@ class ChunkFile:
     def _set_bad(self, block: int) -> None:
         """Record a bad block in the file's format: its bit is set, but it has no checksum."""
         self.table[block] = 0
+        self.version += 1
         self._changed_pages |= 1 << (block >> _TABLE_PAGE_SHIFT)
         self._bitmap[block >> 3] |= 1 << (block & 7)
 
@@ -287,6 +291,7 @@ class ChunkFile:
         if length == BLOCK_SIZE:
             # This is `set_checksums` for a single block, the most common case.
             self.table[block] = crc32c(payload) or 1
+            self.version += 1
             self._changed_pages |= 1 << (block >> _TABLE_PAGE_SHIFT)
             self._bitmap[block >> 3] |= 1 << (block & 7)
             self.bad.discard(block)
@@ -306,6 +311,7 @@ class ChunkFile:
         """Replace the entries of the table from that of `block` on."""
         end = block + (len(entries) >> 2)
         self._raw_table[4 * block : 4 * end] = entries
+        self.version += 1
         for page in range(block >> _TABLE_PAGE_SHIFT, ((end - 1) >> _TABLE_PAGE_SHIFT) + 1):
             self._changed_pages |= 1 << page
 
@@ -382,6 +388,7 @@ class ChunkFile:
 
     def flush(self) -> UnsyncedFile:
         """Write the changed pages of the head to the page cache, for the caller to sync. May raise OSError."""
+        self.version += 1
         header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, self.group, self.id, self.volume, self.sn) + self._bitmap
         if header != self._flushed_header:
             self._write_head_part(_header_page(header), 0)

@@ -136,13 +136,8 @@ class Repairer:
                 await self._repair_run(copyset, chunk, first, count, wait_for_peers)
 
     async def _repair_run(self, copyset: Copyset, chunk: int, first: int, count: int, wait_for_peers: bool) -> None:
-        await copyset.open_chunk(chunk)
-        open_chunk = copyset.chunks.get(chunk)
-        if open_chunk is None and chunk not in copyset.chunks.missing_chunks:
-            # The chunk was deleted in the meantime.
-            return
-        if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
-            # The blocks were repaired or overwritten in the meantime.
+        if not await copyset.find_bad_blocks(chunk, first, count):
+            # The blocks were repaired, overwritten or deleted in the meantime.
             return
         before = _invalidation_marks(copyset, chunk)
         try:
@@ -154,11 +149,15 @@ class Repairer:
             for block in range(first, first + count):
                 await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
+        # Ordinary writes during the fetch are safe, because only the blocks that are still bad are replaced. Nothing
+        # may be awaited between finding those and `install`.
+        still_bad = await copyset.find_bad_blocks(chunk, first, count)
         if _invalidation_marks(copyset, chunk) != before:
             # The copy may be outdated.
             return
-        # Ordinary writes during the fetch are safe, because `install` replaces only blocks that are still bad.
-        repaired = copyset.install(chunk, first, checksums, data)
+        # `fetch` has noted this too, but a read may have confirmed that note while the blocks were being checked.
+        _note_newer_data(copyset)
+        repaired = copyset.install(chunk, first, checksums, data, set(still_bad))
         if repaired:
             _repaired.inc(repaired)
             log.warning(
@@ -244,10 +243,7 @@ class Repairer:
             for member_id in others:
                 try:
                     blocks = verify_reply(*await self._replicas.fetch(member_id, request), count, where)
-                    # The peer may be ahead of this replica, so the copy can have later writes. The count tells a read
-                    # of a volume's snapshot to let this replica catch up first.
-                    copyset.fetches += 1
-                    copyset.on_newer_data()
+                    _note_newer_data(copyset)
                     return blocks
                 except Corruption as error:
                     reasons[member_id] = error.what
@@ -280,6 +276,15 @@ class Repairer:
             where=where,
             todo="Restore the volume's data from a backup; overwriting the blocks makes them readable again",
         )
+
+
+def _note_newer_data(copyset: Copyset) -> None:
+    """Record that a copy from a peer may have writes which this replica has not applied yet.
+
+    Reads of a volume's snapshot, and reads from a follower, then let this replica catch up first.
+    """
+    copyset.fetches += 1
+    copyset.on_newer_data()
 
 
 def _invalidation_marks(copyset: Copyset, chunk: int) -> tuple[int, int]:

@@ -25,10 +25,10 @@ from curve_storage.aio.repeat import note_progress, repeat
 from curve_storage.block.chunkserver.config import ScrubConfig
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.checked_read import read_checked
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.repair import MAX_FETCH_BLOCKS, Repairer
-from curve_storage.block.chunkserver.integrity.verified_read import read_checked
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DiskFailed, StoreReadOnly, Unavailable
 from curve_storage.telemetry import logs, metrics
@@ -249,8 +249,8 @@ class Scrubber:
             if chunk is None:
                 return
             length = count * BLOCK_SIZE
-            data, bad = await read_checked(copyset, chunk, first * BLOCK_SIZE, length)
-            # `data` is None if the file was closed during the read.
+            data, bad = await read_checked(copyset.context.threads, chunk, first * BLOCK_SIZE, length)
+            # `data` is None if the read was interrupted.
             if data is not None and bad:
                 await self._repair(copyset, chunk_id, bad)
             _scrubbed.inc(length)
@@ -277,14 +277,14 @@ class Scrubber:
             chunk.mark_head_changed()
             return
         loop = asyncio.get_running_loop()
+        version = chunk.version
         differs = await loop.run_in_executor(copyset.context.io, chunk.head_on_disk_differs)
-        if differs and chunk.dirty:
-            # A write during the read may or may not explain the difference.
-            chunk.mark_head_changed()
-        # A clean chunk can differ without corruption: after the thread had read the old head, a write changed the one
-        # in memory and a checkpoint made the chunk clean again. So compare on the event loop, which excludes both.
-        elif differs and not chunk.stale and chunk.head_on_disk_differs():
-            copyset.chunks.mark_dirty(chunk)
+        if not differs or chunk.stale:
+            return
+        is_explained_by_a_write = chunk.dirty or chunk.version != version
+        # The head may be corrupt even then, so it is rewritten in any case.
+        copyset.chunks.mark_dirty(chunk)
+        if not is_explained_by_a_write:
             _corruption_found.inc()
             log.error(
                 "found a corrupt chunk header or checksum table; the next checkpoint rewrites it",

@@ -15,7 +15,6 @@ because opening it would wait for the disk.
 
 from __future__ import annotations
 
-import asyncio
 from array import array
 from collections.abc import Sequence
 from typing import Final
@@ -23,7 +22,8 @@ from typing import Final
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile, read_blocking_into, read_buffer
+from curve_storage.block.chunkserver.disk.checked_read import read_checked
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.integrity.repair import MAX_FETCH_BLOCKS, FetchRequest, Repairer
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
@@ -99,9 +99,8 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
         chunk = _open_or_create(copyset, chunk_id)
         if chunk is None:
             return await _read_from_peers(copyset, chunk_id, offset, length, repairer)
-        data, bad = await read_checked(copyset, chunk, offset, length)
+        data, bad = await read_checked(copyset.context.threads, chunk, offset, length)
         if data is None:
-            # The file was closed or replaced during the read.
             was_interrupted = True
             continue
         if not bad:
@@ -131,7 +130,7 @@ async def _read_deferred(
     while data is None:
         chunk = copyset.chunks.get(chunk_id)
         if chunk is not None:
-            data, bad = await read_checked(copyset, chunk, offset, length)
+            data, bad = await read_checked(copyset.context.threads, chunk, offset, length)
         elif chunk_id in copyset.chunks.missing_chunks:
             blocks = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
             # Peers are asked only if the deferred writes do not cover the whole range.
@@ -183,7 +182,7 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
     # new.
     bad: Sequence[int] = range(first, first + count) if request.chunk in copyset.chunks.missing_chunks else ()
     if chunk is not None:
-        data, bad = await read_checked(copyset, chunk, request.offset, request.length)
+        data, bad = await read_checked(copyset.context.threads, chunk, request.offset, request.length)
     if data is None:
         raise Unavailable("the read was interrupted: the chunk was closed while it was read", where=where, todo="Retry")
     # Do not await from here on, so that the checksums match the data.
@@ -243,27 +242,3 @@ async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length:
     if not copyset.chunks.exists(chunk_id):
         raise Unavailable("the chunk was deleted while it was read", where=f"chunk {chunk_id}", todo="Retry")
     return parts
-
-
-async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: int) -> tuple[Buffer | None, list[int]]:
-    """Read a range of a chunk file, and return the data and the blocks that fail their checksums.
-
-    The data is None if the chunk was closed meanwhile.
-    """
-    data = chunk.read_cached(offset, length)
-    if data is None:
-        threads = copyset.context.threads
-        data = target = read_buffer(length)
-        reading = asyncio.get_running_loop().run_in_executor(
-            threads.reads, read_blocking_into, chunk.handle, chunk.path, DATA_START + offset, target
-        )
-        await threads.track_read(reading)
-        if chunk.stale:
-            return None, []
-    bad = chunk.find_bad_blocks(offset, data)
-    # A write may have raced with the read in the thread, so `is_bad` rereads the blocks on the event loop, where no
-    # write can interfere. If all are good, only `data` is outdated. Otherwise the caller must repair or fail anyway.
-    if bad and not any(copyset.is_bad(chunk, block) for block in bad):
-        data = chunk.read_blocking(offset, length)
-        bad = chunk.find_bad_blocks(offset, data)
-    return data, bad
