@@ -284,6 +284,13 @@ class ConsensusHost(Protocol):
         """Return whether this member knows of committed entries that it has not applied, although others may have."""
         ...
 
+    def unapplied_commands(self, group: int, limit: int) -> list[bytes] | None:
+        """Return the headers of the committed commands that this member has not applied.
+
+        Return None if more than `limit` entries are waiting, or if they would have to be read from the disk.
+        """
+        ...
+
     def is_intact(self, group: int) -> bool:
         """Return whether the local replica is running, and is neither damaged nor installing a Raft snapshot."""
         ...

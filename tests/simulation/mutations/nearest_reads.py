@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver import replica_read_handlers
+from curve_storage.block.chunkserver import read_handlers, replica_read_handlers
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.leader_client import LeaderClient
 from curve_storage.block.chunkserver.read_leases import ReadLeases
@@ -63,6 +63,11 @@ def read_indexes_outlive_allocations(patch: pytest.MonkeyPatch) -> None:
 @mutation("A leader serves reads while followers have applied more than it has", NEAREST_READS, "slow leader")
 def leaders_read_behind_their_followers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftHost, "has_unapplied_commits", lambda *_: False)
+
+
+@mutation("A leader's read overtakes a committed write to the same chunk", NEAREST_READS, "slow leader")
+def reads_overtake_every_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(read_handlers, "writes_only_elsewhere", lambda *_: True)
 
 
 @mutation("A replica keeps its stamp when its files get ahead of its log", NEAREST_READS, "repair")

@@ -206,6 +206,23 @@ async def test_leader_that_applies_last_does_not_hide_what_a_follower_has_return
     await writing
 
 
+@on_site
+async def test_leader_that_applies_last_delays_only_the_reads_of_the_chunks_being_written(site: Site) -> None:
+    writer = await site.admin.open("/v")
+    at_leader = await site.admin.open("/v", read_only=True)
+    assert await read(writer) == await read(at_leader) == "a"
+    await site.pause_applying(site.leader)
+    writing = asyncio.ensure_future(batched(writer.start_write, writer, 0, block("b")))
+    await asyncio.sleep(0.1)
+    same_chunk = asyncio.ensure_future(batched(at_leader.start_read, at_leader, 0, BLOCK_SIZE))
+    other_chunk = asyncio.ensure_future(read(at_leader, 5 * CHUNK_SIZE))
+    await asyncio.sleep(0.1)
+    assert other_chunk.done() and not same_chunk.done()
+    await site.pause_applying(site.leader, False)
+    assert bytes(await same_chunk) == block("b")
+    await writing
+
+
 @pytest.mark.parametrize("is_batched", [False, True])
 @pytest.mark.parametrize("is_renewed", [False, True])
 def test_write_in_flight_does_not_disappear_once_another_client_has_read_it(is_batched: bool, is_renewed: bool) -> None:

@@ -19,6 +19,7 @@ from time import perf_counter
 from typing import Final
 
 from curve_storage.aio.tasks import gather_all
+from curve_storage.block.chunkserver.copyset.entry_effects import writes_only_elsewhere
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT
 from curve_storage.block.chunkserver.copyset.replicated_state import fenced_error
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
@@ -52,6 +53,8 @@ from curve_storage.wire.server import Request
 from curve_storage.wire.token import VOLUME
 
 MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
+_MAX_OVERTAKEN_ENTRIES: Final = 64
+"""With more committed entries waiting to be applied, a read waits for them instead of inspecting each."""
 
 
 class ReadHandlers:
@@ -83,13 +86,26 @@ class ReadHandlers:
         """
         return self._host.lease_valid(group) and not self._host.has_unapplied_commits(group)
 
+    def _may_read_extents_now(self, group: int, extents: list[Extent]) -> bool:
+        """Return whether `may_read_now` holds, or fails only because of writes to other chunks.
+
+        Such a write can wait long for its file to be opened, and need not delay all reads of the copyset.
+        """
+        if not self._host.lease_valid(group):
+            return False
+        if not self._host.has_unapplied_commits(group):
+            return True
+        headers = self._host.unapplied_commands(group, _MAX_OVERTAKEN_ENTRIES)
+        chunks = {chunk for chunk, _seq, _offset, _length in extents}
+        return headers is not None and all(writes_only_elsewhere(header, chunks) for header in headers)
+
     def read(self, request: Request) -> None:
         started = perf_counter()
         meta = unpack_chunk(request.meta)
         check_extent(meta.offset, meta.length, MAX_READ_LENGTH)
         copyset = self.check_reader(request, meta)
         request.reserve_reply(meta.length)
-        leased = self.may_read_now(meta.group)
+        leased = self._may_read_extents_now(meta.group, [(meta.chunk, 0, meta.offset, meta.length)])
         if leased:
             data = self.read_without_waiting(copyset, meta)
             if data is not None:
@@ -157,7 +173,7 @@ class ReadHandlers:
         meta, extents = unpack_vector(request.meta)
         total = check_batch(extents)
         copyset = self.check_reader(request, meta)
-        leased = self.may_read_now(meta.group)
+        leased = self._may_read_extents_now(meta.group, extents)
         if not leased and not copyset.leader:
             raise self._context.not_leader_error(meta.group)
         request.reserve_reply(total)

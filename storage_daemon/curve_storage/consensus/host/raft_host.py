@@ -39,6 +39,7 @@ from curve_storage.consensus.api import (
     StateMachine,
 )
 from curve_storage.consensus.config import ConsensusConfig
+from curve_storage.consensus.entry import CONFIG, NOOP
 from curve_storage.consensus.host.checkpointer import Checkpointer
 from curve_storage.consensus.host.context import PendingRequest, future_callback
 from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
@@ -470,6 +471,13 @@ class RaftHost:
     def has_unapplied_commits(self, group: int) -> bool:
         replica = self.engine.groups.get(group)
         return replica is not None and replica.raft is not None and replica.raft.log.applied < replica.raft.log.commit
+
+    def unapplied_commands(self, group: int, limit: int) -> list[bytes] | None:
+        log = self.engine.raft_of(group).log
+        if log.commit - log.applied > limit or log.applied + 1 < log.offset:
+            return None
+        entries = log.entries[log.applied + 1 - log.offset : log.commit + 1 - log.offset]
+        return [entry.header for entry in entries if entry.kind != NOOP and entry.kind != CONFIG]
 
     def is_intact(self, group: int) -> bool:
         if not self._running:

@@ -20,6 +20,7 @@ from curve_storage.block.chunkserver.copyset import state_machine
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk import checked_read
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile, FileHandle
 from curve_storage.block.chunkserver.disk.open_limit import ProcessLimits, open_file_limit, process_limits
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
@@ -28,7 +29,7 @@ from curve_storage.block.chunkserver.integrity.repair import FetchRequest
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
 from curve_storage.consensus.host.raft_host import RaftHost
-from curve_storage.errors import Aborted, DiskFailed, InvalidArgument, StoreReadOnly, Unavailable
+from curve_storage.errors import Aborted, Corruption, DiskFailed, InvalidArgument, StoreReadOnly, Unavailable
 from curve_storage.units import BLOCK_SIZE, GiB, MiB
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
@@ -497,19 +498,14 @@ async def test_event_loop_keeps_serving_while_a_request_waits_for_a_closed_file(
     request = asyncio.ensure_future(requests[kind]())
     try:
         await disk.until_waiting(1)
-        # This block was never written, so its read needs no disk. But it must not overtake a committed entry, which
-        # the followers may have applied. Without knowing the owners, the leader waits before it proposes the entry.
-        other_read = asyncio.ensure_future(read(node, channel, 3, MiB, BLOCK_SIZE))
-        is_committed = knows_owners and kind != "read"
-        if not is_committed:
-            await other_read
+        # This block was never written, so its read needs no disk.
+        assert await read(node, channel, 3, MiB, BLOCK_SIZE) == bytes(BLOCK_SIZE)
         with pytest.raises(InvalidArgument):
             await read(node, channel, 3, 1, BLOCK_SIZE)
-        assert not request.done() and other_read.done() != is_committed
+        assert not request.done()
     finally:
         disk.resume.set()
     await request
-    assert await other_read == bytes(BLOCK_SIZE)
     expected = {"write": block(77), "batch": block(77), "discard": bytes(BLOCK_SIZE)}.get(kind, block(1))
     assert await read(node, channel, 1, 0, BLOCK_SIZE) == expected
     assert disk.reads_on_the_loop == 0
@@ -531,3 +527,30 @@ async def test_many_reads_wait_for_the_disk_at_once_and_delay_no_checkpoint(
         disk.resume.set()
     assert await reads == [block(chunk) for chunk in range(1, 13)]
     assert node.disk.around.threads.longest_read_seconds() == 0
+
+
+async def test_corrupt_block_is_found_without_a_read_on_the_event_loop(
+    real_node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = real_node
+    os.pwrite(node.machine.chunks.get(1).fd, b"corrupt", DATA_START)
+    disk = SlowDisk(monkeypatch)
+    disk.resume.set()
+    with pytest.raises(Corruption):
+        await read(node, node.client(), 1, 0, BLOCK_SIZE)
+    assert disk.reads_on_the_loop == 0
+
+
+async def test_block_that_is_rewritten_while_a_thread_reads_it_is_not_taken_for_corrupt(
+    real_node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = real_node
+    held = HeldCall(lambda: None)
+    read_now = checked_read.read_blocking_into
+    monkeypatch.setattr(checked_read, "read_blocking_into", lambda *arguments: (read_now(*arguments), held()))
+    monkeypatch.setattr(ChunkFile, "_read_nowait", lambda *_: False)
+    checking = asyncio.ensure_future(node.machine.find_bad_blocks(1, 0, 1))
+    assert await asyncio.to_thread(held.entered.wait, 30)
+    await write(node, node.client(), 1, 0, block(77))
+    held.resume.set()
+    assert await checking == []

@@ -14,6 +14,7 @@ command covers the same range, but its payload omits some blocks.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
@@ -101,6 +102,20 @@ def changed_blocks(entry: LogEntry, write: BlockRange) -> int:
         return 0
     # An unknown command may have changed any block, so no loss can be blamed on the disk.
     return ALL_BLOCKS
+
+
+def writes_only_elsewhere(header: bytes, chunks: Collection[int]) -> bool:
+    """Return whether a command is a write or a discard of other chunks, so that it changes no read of `chunks`.
+
+    That includes a write to the source of a cloned chunk, because the clone reads from a snapshot.
+    """
+    op = commands.operation(header)
+    if op in _WRITES:
+        return commands.parse_chunk_meta(header).chunk not in chunks
+    if op == commands.WRITEV:
+        _, writes = commands.parse_vector(header)
+        return not any(chunk in chunks for chunk, _, _, _ in writes)
+    return op in _FILLS and commands.parse_fill(header).chunk not in chunks
 
 
 def _is_command(entry: LogEntry) -> bool:

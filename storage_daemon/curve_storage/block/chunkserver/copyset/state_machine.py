@@ -268,7 +268,7 @@ class Copyset(ReplicaFiles):
             if data is not None:
                 return bad
         raise Unavailable(
-            "cannot verify the blocks: their file keeps being closed or changed",
+            "cannot verify the blocks: the read was interrupted too often",
             where=f"chunk {chunk_id}",
             todo="Retry",
         )
