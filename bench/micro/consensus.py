@@ -25,6 +25,9 @@ class NoStorage:
     def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         raise AssertionError(f"entries {low}…{high} left the window")
 
+    def placeholders(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
+        return self.read(low, high, max_bytes)
+
 
 def group(config: RaftConfig, number: int = 1) -> list[Raft]:
     membership = Membership(voters=(1, 2, 3))

@@ -19,6 +19,8 @@ from curve_storage.errors import Corruption, NewerVersion
 COMMAND: Final = 0
 NOOP: Final = 1
 CONFIG: Final = 2
+PLACEHOLDER: Final = 0x100
+"""Stands for an entry that has yet to be read from the disk. It exists only in memory, and has no header or payload."""
 
 _MEMBERSHIP: Final = Struct("<QHHH")  # The epoch, and the numbers of voters, outgoing voters and learners.
 _MEMBERSHIP_VERSION: Final = 1

@@ -7,8 +7,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from curve_storage.consensus.api import Membership
+from curve_storage.consensus.entry import PLACEHOLDER
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
+from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError
@@ -19,6 +21,15 @@ if TYPE_CHECKING:
     from tests.simulation.raft.cluster import Simulation
 
 GROUP = 7
+
+
+def load_placeholders(group: Group, messages: list[Message]) -> list[Message]:
+    """Replace the placeholders in the messages at once, which the real host does in the background."""
+    for message in messages:
+        if message.entries and message.entries[0].kind == PLACEHOLDER:
+            message.entries = [group.log.read(entry.index, entry.index, 0)[0] for entry in message.entries]
+    group.log.has_placeholders = False
+    return messages
 
 
 class Node:
@@ -210,6 +221,9 @@ class Node:
 
     def failed(self, token: Any, error: CurveError) -> None:
         pass
+
+    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+        return load_placeholders(group, messages)
 
     def members_changed(self, group: Group) -> None:
         pass

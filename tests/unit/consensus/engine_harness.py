@@ -10,10 +10,12 @@ from curve_storage.consensus.api import GroupStatus, Membership, Role
 from curve_storage.consensus.config import LogConfig, scaled_raft_config
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
+from curve_storage.consensus.raft.messages import Message
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, NewerVersion
+from tests.simulation.raft.node import load_placeholders
 from tests.unit.consensus.log_harness import SEGMENT
 
 GROUP = 7
@@ -140,6 +142,9 @@ class Member:
 
     def failed(self, token: Any, error: CurveError) -> None:
         self.ended.append(error)
+
+    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+        return load_placeholders(group, messages)
 
     def members_changed(self, group: Group) -> None: ...
 

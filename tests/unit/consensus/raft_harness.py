@@ -26,6 +26,8 @@ class Storage:
     def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         return [self.entries[index] for index in range(low, high + 1)]
 
+    placeholders = read
+
 
 class Member:
     """A Raft core and its storage. While `persist` is false, writes complete only when the test calls `sync`."""

@@ -8,7 +8,7 @@
 - `proposal_limits`: how many proposals may be pending.
 - `checkpointer`, `relocator`, `entry_rewriter` and `segment_preallocator`: keep space in the write-ahead log (WAL).
 - `snapshot_sender`, `snapshot_rate_limit`, `snapshot_pins` and `snapshot_receiver`: Raft snapshot transfer.
-- `payload_loader`: reads external payloads back for followers that lag.
+- `payload_loader`: reads entries and their external payloads back for followers that lag.
 - `disk_watchdog` and `metrics`: monitoring.
 
 The engine is used only from the event loop's thread; other threads only perform file I/O. A failed WAL write or state

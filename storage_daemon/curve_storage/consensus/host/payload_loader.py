@@ -1,8 +1,10 @@
-"""Load external payloads (see `consensus.payloads`) for followers that need entries which are no longer in memory.
+"""Read entries that are no longer in memory, and their external payloads, for followers that need them.
+
+The Raft core puts *placeholders* for such entries into its appends. They are replaced here before an append is sent.
 
 A replica may write the data of a large write straight to its final place, the unwritten blocks of a chunk file. It does
 so when it appends the entry, before that is committed, and its WAL then holds only a reference. A follower needs the
-data itself, so the leader must read it back before it sends such an entry from the WAL.
+data itself, so the leader must read this *external payload* back too (see `consensus.payloads`).
 
 The event loop does not wait for these reads. The appends to the follower queue up behind them, in order, and Raft's
 flow control limits how many there are. Heartbeats pass the queue, so a slow read does not cost the leader its quorum.
@@ -20,7 +22,7 @@ import asyncio
 from collections import deque
 from typing import Final
 
-from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.entry import COMMAND, PLACEHOLDER, LogEntry
 from curve_storage.consensus.host.context import RaftHostContext
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.consensus.payloads import EXTERNAL, PayloadStore
@@ -30,15 +32,13 @@ from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
 log: Final = logs.get("consensus.payloads")
+_UNLIMITED: Final = 1 << 62
 _MAX_CONCURRENT_LOADS: Final = 2
 """Limits the loads of all groups, which share their threads and the disk with the reads of clients."""
 
 
 class PayloadLoader:
-    """Reads the entry payloads that are stored outside the WAL, before the leader sends those entries to a follower.
-
-    The append messages wait in order until their payloads are loaded.
-    """
+    """Replaces the placeholders in a leader's appends with entries from the disk. The appends wait in order."""
 
     def __init__(self, host: RaftHostContext) -> None:
         self._host = host
@@ -47,7 +47,7 @@ class PayloadLoader:
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_LOADS)
 
     def hold_back(self, group: Group, messages: list[Message]) -> list[Message]:
-        """Queue the Raft messages that must wait for a payload stored outside the WAL, and return those to send now."""
+        """Queue the Raft messages that must wait until placeholders have been loaded, and return those to send now."""
         queues = self._queues.setdefault(group, {})
         send_now = []
         for message in messages:
@@ -59,19 +59,18 @@ class PayloadLoader:
                     message.index = 0
                 send_now.append(message)
             elif queue:
-                # Appends must arrive in order, so this one waits even if it has no external payload.
+                # Appends must arrive in order, so this one waits even if it has no placeholders.
                 if not _is_queued(message, queue):
                     queue.append(message)
-            elif _has_external_entries(message):
+            elif _has_placeholders(message):
                 queues[message.dst] = deque([message])
                 self._host.spawn(self._drain(group, message.dst), "load-payloads")
             else:
                 send_now.append(message)
         if not queues:
-            # This method is called only while `has_read_external` is set. The log sets it again when it reads another
-            # external entry from the WAL.
+            # This method is called only while `has_placeholders` is set. The log sets it again when it makes more.
             del self._queues[group]
-            group.log.has_read_external = False
+            group.log.has_placeholders = False
         return send_now
 
     async def _drain(self, group: Group, member_id: int) -> None:
@@ -98,10 +97,17 @@ class PayloadLoader:
                 del self._queues[group]
 
     async def _load_entries(self, group: Group, message: Message) -> bool:
-        """Replace a message's external entries with commands, and return whether it may still be sent."""
+        """Replace a message's placeholders with complete entries, and return whether it may still be sent."""
+        if not _has_placeholders(message):
+            return self._leads(group, message.term)
+        entries = await self._read_log(
+            group, message.term, first=message.index + 1, last=message.index + len(message.entries or ())
+        )
+        if entries is None:
+            return False
         store = group.payloads
         loaded = []
-        for entry in message.entries or ():
+        for entry in entries:
             if entry.kind != EXTERNAL:
                 loaded.append(entry)
                 continue
@@ -155,27 +161,33 @@ class PayloadLoader:
                     f"the external payload of entry {entry.index} of group {group.id} is damaged",
                     todo="The replica must be rebuilt from its peers",
                 )
-            later_entries = await self._read_log(group, term, first=next_index, last=raft.log.persisted)
+            later_entries = await self._read_log(group, term, first=next_index, last=raft.log.persisted, max_bytes=MiB)
             if later_entries is None:
                 return
             for later in later_entries:
                 unexplained &= ~store.may_destroy(later, entry)
             next_index += len(later_entries)
 
-    async def _read_log(self, group: Group, term: int, *, first: int, last: int) -> list[LogEntry] | None:
-        """Read about 1 MiB of entries. Return None if they were removed meanwhile, which makes the check needless."""
-        try:
-            entries: list[LogEntry] = await self._host.in_background(group.log.reader(first, last, MiB))
-        except Corruption:
-            # A new leader may have truncated the entries, or a checkpoint may have discarded them as applied.
-            if not self._leads(group, term) or first <= group.log.base_index:
-                return None
-            raise
-        return entries
+    async def _read_log(
+        self, group: Group, term: int, *, first: int, last: int, max_bytes: int = _UNLIMITED
+    ) -> list[LogEntry] | None:
+        """Read entries from the WAL in a thread. Return None if they have been removed, or raise Corruption."""
+        # A new leader may have truncated the entries, or a checkpoint may have discarded them as applied.
+        while self._leads(group, term) and first > group.log.base_index:
+            positions = group.log.positions(first, last)
+            try:
+                entries: list[LogEntry] = await self._host.in_background(group.log.reader(first, last, max_bytes))
+                return entries
+            except Corruption:
+                # If the entries were relocated during the read, their old segment may have been reused.
+                is_present = self._leads(group, term) and first > group.log.base_index
+                if is_present and group.log.positions(first, last) == positions:
+                    raise
+        return None
 
 
-def _has_external_entries(message: Message) -> bool:
-    return any(entry.kind == EXTERNAL for entry in message.entries or ())
+def _has_placeholders(message: Message) -> bool:
+    return any(entry.kind == PLACEHOLDER for entry in message.entries or ())
 
 
 def _is_queued(append: Message, queue: deque[Message]) -> bool:

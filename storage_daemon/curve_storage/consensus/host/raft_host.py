@@ -389,7 +389,7 @@ class RaftHost:
             self.schedule()
 
     def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
-        """Queue the messages that wait for a payload stored outside the WAL, and return those to send now."""
+        """Queue the messages that wait for entries to be read from the disk, and return those to send now."""
         return self._loader.hold_back(group, messages)
 
     # --- ConsensusHost -----------------------------------------------------------------------------------------------

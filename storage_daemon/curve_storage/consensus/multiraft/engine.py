@@ -387,9 +387,9 @@ class MultiRaftEngine:
         if group.queue:
             propose_queued(group, raft, self._listener, now)
         while (ready := raft.ready()) is not None:
-            # An external entry that was read back from the WAL lacks its payload. The listener keeps the messages that
-            # must wait until it has loaded the payload, and sends them itself.
-            if group.log.has_read_external:
+            # Entries that are no longer in memory appear as placeholders. The listener keeps the messages that must
+            # wait until it has loaded them, and sends them itself.
+            if group.log.has_placeholders:
                 ready.messages = self._listener.hold_for_payloads(group, ready.messages)
             for message in ready.messages:
                 peer = self.outgoing.get(message.dst)

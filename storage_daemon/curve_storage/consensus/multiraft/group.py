@@ -148,8 +148,8 @@ class EngineListener(Protocol):
         ...
 
     def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
-        """Queue the Raft messages that must wait for a payload stored outside the WAL, and return those to send now.
+        """Queue the Raft messages that must wait until placeholders have been loaded, and return those to send now.
 
-        This is called only while `GroupLog.has_read_external` is set, which the listener clears.
+        This is called only while `GroupLog.has_placeholders` is set, which the listener clears.
         """
         ...

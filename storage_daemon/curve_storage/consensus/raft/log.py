@@ -174,6 +174,15 @@ class RaftLog:
                 break
         return selected
 
+    def slice_to_send(self, low: int, max_bytes: int, max_count: int) -> list[LogEntry]:
+        """Return the entries from `low` on like `slice`, but placeholders for those that are no longer in memory.
+
+        The host reads these in the background before it sends them.
+        """
+        if low < self.offset:
+            return self.storage.placeholders(low, min(self.offset - 1, low + max_count - 1), max_bytes)
+        return self.slice(low, self.last, max_bytes, max_count)
+
     @property
     def trim_due(self) -> bool:
         """Whether enough applied entries are cached in memory to make dropping them worth the cost."""

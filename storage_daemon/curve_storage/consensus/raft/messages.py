@@ -183,6 +183,10 @@ class Storage(Protocol):
         """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
         ...
 
+    def placeholders(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
+        """Do the same without reading the disk. Only the index, the term and the approximate size of each are set."""
+        ...
+
 
 @dataclass(slots=True)
 class RestoredState:

@@ -103,7 +103,7 @@ class Replication:
                 return
             entries: list[LogEntry] = []
             if progress.next <= log.last:
-                entries = log.slice(progress.next, log.last, config.max_append_bytes, config.max_append_entries)
+                entries = log.slice_to_send(progress.next, config.max_append_bytes, config.max_append_entries)
             last = previous + len(entries)
             # An append shows that the logs match only up to its last entry, so it must not commit anything beyond.
             commit = log.commit if log.commit < last else last

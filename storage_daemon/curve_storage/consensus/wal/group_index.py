@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.entry import (
     CONFIG,
+    PLACEHOLDER,
     HardState,
     LogEntry,
     LoggedMembership,
@@ -118,11 +119,8 @@ class GroupLog:
         """The snapshot that is being installed, if any, so that a restart can finish the installation."""
         self.external: list[int] = []
         """The indexes at which external entries were appended. Some may have been replaced or discarded since."""
-        self.has_read_external = False
-        """Set when `read` returns an external entry, whose payload must be loaded before it is sent to another member.
-
-        The host inspects outgoing messages for such entries only while this is set, and clears it.
-        """
+        self.has_placeholders = False
+        """Set by `placeholders`. The host inspects outgoing messages for them only while this is set, and clears it."""
         # The position and the record's length of each entry, starting with the entry `base_index + 1`.
         self._positions = array("Q")
         self._lengths = array("I")
@@ -316,6 +314,10 @@ class GroupLog:
     def position_of(self, index: int) -> int:
         return self._positions[index - self.base_index - 1]
 
+    def positions(self, low: int, high: int) -> list[int]:
+        """Return the positions of the entries from `low` to `high` inclusive."""
+        return self._positions[low - self.base_index - 1 : high - self.base_index].tolist()
+
     def state(self) -> GroupState:
         """Return the state record that is written for this group at the start of each segment."""
         self.drop_old_configs()
@@ -384,12 +386,27 @@ class GroupLog:
                 break
             entry = self._read_one(index, self._positions[at], self._lengths[at])
             if entry.kind == EXTERNAL:
-                # The limits on messages and checkpoints apply to the real payload.
+                # The limits on applying and on checkpoints apply to the real payload.
                 entry.size = len(entry.header) + payload_length(entry)
                 total += entry.size
                 if entries and total > max_bytes:
                     break
-                self.has_read_external = True
+            entries.append(entry)
+        return entries
+
+    def placeholders(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
+        """Return placeholders for the entries from `low` to `high` inclusive, up to `max_bytes` but at least one."""
+        self.has_placeholders = True
+        external = set(self.external)
+        entries: list[LogEntry] = []
+        total = 0
+        for index in range(low, high + 1):
+            entry = LogEntry(index, self.term_at(index), PLACEHOLDER, b"")
+            # Only its record has the size of an external payload, which is large in any case.
+            entry.size = max_bytes if index in external else self._lengths[index - self.base_index - 1] - HEADER_SIZE
+            total += entry.size
+            if entries and total > max_bytes:
+                break
             entries.append(entry)
         return entries
 
