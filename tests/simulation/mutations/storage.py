@@ -10,11 +10,13 @@ from curve_storage.block.chunkserver.copyset import file_opener, raft_snapshot_s
 from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, ChangeIndex
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.file_opener import FileOpener
+from curve_storage.block.chunkserver.copyset.file_supply import FileSupply
 from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk import chunk_file, writeback
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
 from curve_storage.consensus.wal.appender import WalBatch
+from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.record import STATE, TRUNCATE, segment_of
 from curve_storage.consensus.wal.segment import release_copied
 from curve_storage.consensus.wal.segment_reader import SegmentReader
@@ -159,6 +161,16 @@ def dirty_files_are_closed_unsynced(patch: pytest.MonkeyPatch) -> None:
 @mutation("Entries are applied without waiting for their chunk files to be opened", OPEN_FILES, "loop")
 def entries_open_their_files_on_the_loop(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FileOpener, "count_ready", lambda self, entries: len(entries))
+
+
+@mutation("The entries for a lagging follower are read on the event loop", OPEN_FILES, "lagging")
+def lagging_followers_block_the_loop(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(GroupLog, "placeholders", GroupLog.read)
+
+
+@mutation("Entries create files without waiting for descriptors and staged files", OPEN_FILES, "burst")
+def entries_do_not_wait_for_the_file_supply(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FileSupply, "can_create", lambda *_: True)
 
 
 @mutation("A leader whose disk does not open a chunk file keeps its leadership", OPEN_FILES, "hang")

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +14,14 @@ import pytest
 from curve_storage.block.chunkserver import daemon
 from curve_storage.block.chunkserver.copyset import checkpoint, chunk_directory
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
 from curve_storage.consensus.api import CheckpointPolicy
 from curve_storage.mds.view.reports import DiskState
+from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.heartbeat import sender
-from curve_storage.units import BLOCK_SIZE
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.scripted import CHUNKS, Script, scripted
 from tests.simulation.runtime.file import SECTOR, File
@@ -56,6 +63,60 @@ def test_no_replica_opens_a_chunk_file_on_its_event_loop() -> None:
             patch.setattr(ChunkFile, "open", watched)
             assert script.goes_on(4 * CHUNKS)
     assert len(in_thread) > 4 * CHUNKS and all(in_thread)
+
+
+class WaitsOnLoops:
+    """Records the chunkservers that read or sync a file on their event loop, with the system call."""
+
+    def __init__(self, script: Script, patch: pytest.MonkeyPatch) -> None:
+        self.found: set[tuple[str, str]] = set()
+        self._names = {machine.process.name for machine in script.world.chunkservers}
+        for call in ("pread", "preadv", "fsync", "fdatasync"):
+            patch.setattr(os, call, partial(self._watch, call, getattr(os, call)))
+
+    def _watch(self, call: str, original: Callable[..., Any], *arguments: Any) -> Any:
+        process = RUNNING.process
+        never_waits = call == "preadv" and len(arguments) == 4 and arguments[3] & os.RWF_NOWAIT
+        if process.name in self._names and not process.threaded and not never_waits:
+            self.found.add((process.name, call))
+        return original(*arguments)
+
+
+def test_no_event_loop_waits_for_the_disk_to_repair_a_block_or_to_serve_a_lagging_follower() -> None:
+    with scripted(3) as script, pytest.MonkeyPatch.context() as patch:
+        leader = script.machine(script.world.term().context.monitor.leaders[1, 1].leader)
+        follower = next(machine for machine in script.world.chunkservers if machine is not leader)
+        (copyset,) = leader.server.copysets.by_group.values()
+        waits = WaitsOnLoops(script, patch)
+        for name, file in leader.disk.files(leader.disk.root):
+            if "/copysets/" in f"/{name}" and "/chunk_" in name:
+                file.flip(DATA_START, 0)
+        assert script.goes_on(CHUNKS) and copyset.fetches
+
+        log = leader.host.engine.groups[copyset.group].raft.log
+        follower.process.kill()
+        first_missed = log.last + 1
+        assert script.within(30, lambda: log.offset > first_missed) and log.base < first_missed - 1
+        follower.process.start()
+        last_missed = log.last
+        assert script.within(30, lambda: min(leader.host.status(copyset.group).match.values()) >= last_missed)
+    # A process that starts replays its WAL on the event loop, after a thread has read it into the page cache.
+    assert {name for name, _ in waits.found} <= {follower.process.name}
+
+
+def test_no_event_loop_syncs_when_a_burst_of_writes_creates_more_files_than_may_be_open() -> None:
+    async def write_new_chunks(cluster: Cluster) -> None:
+        await cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5)
+        device = await BlockVolume.open(cluster, path="/new", timeout=None)
+        await asyncio.gather(*[device.write(chunk * CHUNK_SIZE, bytes(BLOCK_SIZE)) for chunk in range(48)])
+
+    with pytest.MonkeyPatch.context() as limit:
+        limit.setattr(daemon, "open_file_limit", lambda *_: 32)
+        with scripted(3) as script, pytest.MonkeyPatch.context() as patch:
+            waits = WaitsOnLoops(script, patch)
+            script.orders.append(write_new_chunks)
+            assert script.goes_on(4)
+    assert not waits.found
 
 
 def test_another_member_takes_over_from_a_leader_that_cannot_open_files() -> None:
@@ -118,5 +179,7 @@ async def sync_without_recording(copyset: Copyset) -> int:
 CHECKS = {
     "torn header": test_unwritten_blocks_stay_readable_after_a_power_failure_tears_a_header_on_all_replicas,
     "loop": test_no_replica_opens_a_chunk_file_on_its_event_loop,
+    "lagging": test_no_event_loop_waits_for_the_disk_to_repair_a_block_or_to_serve_a_lagging_follower,
+    "burst": test_no_event_loop_syncs_when_a_burst_of_writes_creates_more_files_than_may_be_open,
     "hang": test_another_member_takes_over_from_a_leader_that_cannot_open_files,
 }

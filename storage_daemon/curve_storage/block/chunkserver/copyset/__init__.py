@@ -9,6 +9,7 @@ conditions, such as a full disk or a corrupt block, affect only where this repli
 - `layer_table`, `layer_stack`, `layer_moves`, `layer_commands`, `volume_cuts`, `holds`: snapshots and clones.
 - `replica_files`, `chunk_directory`: the replica's chunk files, and the changes to them.
 - `file_opener`, `open_files`: opening those files in threads, and limiting how many are open.
+- `file_supply`: waiting until another file can be opened or created without a sync.
 - `deferred_writes`, `missing_data`: writes for which there is no space yet, and data that must come from a peer.
 - `external_payloads`, `entry_effects`: large writes that go straight to their chunk file, and not through the log.
 - `checkpoint`, `change_index`: the files that a checkpoint writes next to the chunks.

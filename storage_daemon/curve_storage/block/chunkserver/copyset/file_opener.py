@@ -1,6 +1,7 @@
 """Open a replica's chunk files in threads, before a request or a committed log entry needs them.
 
 Opening a file reads its header and checksums from the disk. On the event loop, that would stop every other copyset.
+An entry that creates a file waits too, if `FileSupply` says that creating it would take a sync.
 
 All writes of a copyset can be waiting for one such read, while nothing is written to the write-ahead log, where a hung
 disk is normally noticed. A leader whose read takes too long therefore passes its leadership to another member.
@@ -12,13 +13,14 @@ writes go to a sparse *layer* file instead. A chunk's files form its *stack*, wh
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.chunkserver.copyset import commands, layer_commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
+from curve_storage.block.chunkserver.copyset.file_supply import FileSupply
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.consensus.api import ConsensusHost
@@ -44,10 +46,16 @@ class FileOpener:
     """
 
     def __init__(
-        self, chunks: ChunkDirectory, layers: LayerTable, threads: DiskThreads, on_slow: Callable[[int, int], None]
+        self,
+        chunks: ChunkDirectory,
+        layers: LayerTable,
+        supply: FileSupply,
+        threads: DiskThreads,
+        on_slow: Callable[[int, int], None],
     ) -> None:
         self._chunks = chunks
         self._layers = layers
+        self._supply = supply
         self._threads = threads
         self._on_slow = on_slow
 
@@ -56,10 +64,14 @@ class FileOpener:
         closed = [file for file in files if self._chunks.is_closed(file)]
         if not closed:
             return
-        threads = self._threads
+        await self._supply.wait_for_descriptors(len(closed))
+        await self._watch(gather_all([self._chunks.prefetch(file, self._threads.opens) for file in closed]))
+
+    async def _watch(self, work: Awaitable[object]) -> None:
+        """Await work that needs the disk, and report it if it is slow."""
         timer = _SlowOpenTimer(self._chunks.group, self._on_slow)
         try:
-            await threads.track_read(gather_all([self._chunks.prefetch(file, threads.opens) for file in closed]))
+            await self._threads.track_read(work)
         finally:
             timer.cancel()
 
@@ -67,23 +79,27 @@ class FileOpener:
         if self._chunks.must_wait_for_checkpoint:
             return 0
         count = 0
+        new: set[int] = set()
         for entry in entries:
-            if self._closed_files(entry):
-                break
+            for file in self._files_of(entry):
+                if not self._chunks.is_open(file):
+                    new.add(file)
+                    if self._chunks.is_closed(file) or not self._supply.can_create(len(new)):
+                        return count
             count += 1
         return count
 
     def prefetch(self, entries: Sequence[LogEntry]) -> tuple[int, Coroutine[Any, Any, None]]:
         if self._chunks.must_wait_for_checkpoint:
-            return 1, self._open_after_checkpoint(self._closed_files(entries[0]))
+            return 1, self._open_after_checkpoint(self._files_of(entries[0]))
         files: set[int] = set()
         count = 0
         for entry in entries:
             if len(files) >= _MAX_FILES_AHEAD:
                 break
-            files.update(self._closed_files(entry))
+            files.update([file for file in self._files_of(entry) if not self._chunks.is_open(file)])
             count += 1
-        return count, self.open(sorted(files))
+        return count, self._prepare(sorted(files))
 
     async def _open_after_checkpoint(self, files: list[int]) -> None:
         """Wait until a checkpoint has made room for more dirty files, and then open `files`."""
@@ -95,8 +111,14 @@ class FileOpener:
             timer.cancel()
         await self.open(files)
 
-    def _closed_files(self, entry: LogEntry) -> list[int]:
-        """Return the closed files that applying an entry would open. A file that is left out only costs time."""
+    async def _prepare(self, files: list[int]) -> None:
+        """Make sure that the files which do not exist can be created, and open the others."""
+        if new := [file for file in files if self._chunks.lacks_file(file)]:
+            await self._watch(self._supply.prepare_to_create(len(new)))
+        await self.open(files)
+
+    def _files_of(self, entry: LogEntry) -> list[int]:
+        """Return the files that applying an entry would open or create. A file that is left out only costs time."""
         # An EXTERNAL entry is a large write whose data is stored in the chunk file instead of the log.
         if entry.kind != COMMAND and entry.kind != EXTERNAL:
             return []
@@ -118,7 +140,7 @@ class FileOpener:
             files = [] if stack is None else [layer.file for layer in stack.layers]
         else:
             return []
-        return [file for file in files if self._chunks.is_closed(file)]
+        return files
 
     def _file_for_write(self, chunk: int, volume: int) -> int:
         return self._layers.writable_file(chunk, volume) if volume in self._layers.volumes else chunk

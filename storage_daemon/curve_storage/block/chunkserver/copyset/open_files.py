@@ -25,9 +25,10 @@ class OpenFiles:
     failed write once a file has no descriptor. If dirty files crowd out the others:
 
     1. At the limit, `is_crowded` asks for early checkpoints, which sync them in the background.
-    2. At a quarter above the limit, each new file syncs and closes an old one. That blocks the event loop, but running
-       out of descriptors would stop the chunkserver.
-    3. On a full file system, even that sync can be impossible. At about three quarters above the limit, `is_exhausted`
+    2. At an eighth above the limit, `has_room` makes requests and log entries wait before they open more files.
+    3. At a quarter above the limit, each new file syncs and closes an old one. That blocks the event loop, but running
+       out of descriptors would stop the chunkserver. It happens only if checkpoints fail or take very long.
+    4. On a full file system, even that sync can be impossible. At about three quarters above the limit, `is_exhausted`
        makes log entries wait until a checkpoint has succeeded.
     """
 
@@ -44,6 +45,14 @@ class OpenFiles:
     @property
     def is_exhausted(self) -> bool:
         return self.is_crowded and len(self._queue) >= self._exhausted_at
+
+    def has_room(self, count: int) -> bool:
+        """Return whether `count` more files may be opened, without first calling `make_room`."""
+        return len(self._queue) + count <= self.limit + self.limit // 8 + 1
+
+    def make_room(self, count: int) -> None:
+        """Close idle files until `count` more fit into the limit. Ask for checkpoints if too many are dirty."""
+        self._trim_to(self.limit - count)
 
     def groups_with_bad_blocks(self) -> set[int]:
         """Return the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""
@@ -70,10 +79,13 @@ class OpenFiles:
 
     def trim(self) -> None:
         """Close some idle chunk files if too many are open. This also runs after each checkpoint."""
+        self._trim_to(self.limit - 1)
+
+    def _trim_to(self, goal: int) -> None:
         scan = min(_MAX_TRIM_SCAN, len(self._queue))
         dirty = 0
         for _ in range(scan):
-            if len(self._queue) < self.limit:
+            if len(self._queue) <= goal:
                 break
             oldest, owner = self._queue.popitem(last=False)
             if oldest.dirty:

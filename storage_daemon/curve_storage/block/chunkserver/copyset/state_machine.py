@@ -39,6 +39,7 @@ from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
 from curve_storage.block.chunkserver.copyset.file_opener import FileOpener
+from curve_storage.block.chunkserver.copyset.file_supply import FileSupply
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.replica_files import ReplicaFiles
 from curve_storage.block.chunkserver.copyset.replicated_state import ReplicatedState
@@ -117,6 +118,7 @@ class CopysetContext:
         self.files = files
         self.io = io
         self.threads = threads or DiskThreads(shared=io)
+        self.supply = FileSupply(pool, files, self.threads.opens)
         self.space = space
         self.on_failed = on_failed
         self.snapshot_source = snapshot_source
@@ -142,7 +144,7 @@ class Copyset(ReplicaFiles):
         self.group = group
         self.context = context
         self.state = state
-        self.prefetcher = FileOpener(chunks, state.layers, context.threads, context.on_slow_open)
+        self.prefetcher = FileOpener(chunks, state.layers, context.supply, context.threads, context.on_slow_open)
         # Every request consults these tables, so they have short names.
         self.writers = state.writers
         """Which writers are fenced, and which of their requests have been applied."""

@@ -30,7 +30,7 @@ from pathlib import Path
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
-from curve_storage.block.chunkserver.disk.free_files import FreeFiles, blank_head
+from curve_storage.block.chunkserver.disk.free_files import STAGE_BATCH, FreeFiles, blank_head
 from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
 from curve_storage.errors import ConfigError, CurveError, Internal, NoSpace
@@ -230,6 +230,22 @@ class ChunkPool:
         return self.available >= count
 
     # ---- Taking and recycling files
+
+    def needs_staging(self, count: int) -> bool:
+        """Return whether to call `stage` before taking `count` files, because `take` would otherwise sync a directory.
+
+        The last free files are left to `take`, which cannot use those that a thread is staging.
+        """
+        return self._files.ready_count < count and self._files.unstaged_count > 2 * STAGE_BATCH
+
+    def stage(self) -> None:
+        """Make a few more files ready to be taken. This waits for the disk, so call it in a thread."""
+        try:
+            self._files.stage(STAGE_BATCH)
+        except OSError as error:
+            # `take` meets a lack of space again, and reports it.
+            if error.errno not in NO_SPACE:
+                self._on_failed(disk_failed(error, Path(error.filename or self._root)))
 
     def take(self, destination: Path) -> None:
         """Move a blank, preallocated chunk file to `destination`, or raise NoSpace if the pool is empty.

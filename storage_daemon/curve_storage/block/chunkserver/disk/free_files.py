@@ -12,7 +12,7 @@ are therefore taken only from `ready`, their move to `ready` is made durable fir
 and `dirty` is cleaned again. The data area needs no zeroing, because a chunk's checksum table shows which blocks were
 written.
 
-The event loop and a worker thread both take names from the queues without a lock, so they catch IndexError instead of
+The event loop and other threads take names from the queues without a lock, so they catch IndexError instead of
 testing whether a queue is empty. All methods may raise OSError.
 """
 
@@ -30,8 +30,8 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZ
 from curve_storage.replica_server.disk.errors import NO_SPACE
 from curve_storage.system.atomic_file import fsync_directory
 
-_INLINE_STAGE_BATCH = 8
-"""How many free chunk files the event loop moves to `ready` itself when the worker has left it empty."""
+STAGE_BATCH = 8
+"""How many free chunk files are moved to `ready` at once when the worker has not kept up."""
 
 
 class FreeFiles:
@@ -46,9 +46,8 @@ class FreeFiles:
         self._clean: deque[str] = deque()
         self._ready: deque[str] = deque()
         self._dirty: deque[str] = deque()
-        # The number of free files, 0 or 1, that the worker is moving to `ready`. They are in no queue, but count as
-        # free.
-        self._staging = 0
+        # The free files that threads are moving to `ready`. They are in no queue, but count as free.
+        self._staging: set[str] = set()
         self._numbers = itertools.count(1)
 
     def scan(self) -> None:
@@ -74,11 +73,15 @@ class FreeFiles:
     @property
     def free_count(self) -> int:
         """The number of files that need no cleaning."""
-        return len(self._ready) + len(self._clean) + len(self._new) + self._staging
+        return len(self._ready) + len(self._clean) + len(self._new) + len(self._staging)
 
     @property
     def ready_count(self) -> int:
         return len(self._ready)
+
+    @property
+    def unstaged_count(self) -> int:
+        return len(self._clean) + len(self._new)
 
     @property
     def dirty_count(self) -> int:
@@ -89,10 +92,10 @@ class FreeFiles:
     def take(self, destination: Path) -> bool:
         """Move a blank file to `destination`, or return False if there is none.
 
-        A file that the worker is staging at this moment does not count, because the event loop must not wait.
+        A file that a thread is staging at this moment does not count, because the event loop must not wait.
         """
         if not self._ready:
-            self._stage_now()
+            self.stage(STAGE_BATCH)
         if not self._ready:
             return False
         os.rename(self._directories["ready"] / self._ready[0], destination)
@@ -100,33 +103,25 @@ class FreeFiles:
         self._ready.popleft()
         return True
 
-    def _stage_now(self) -> None:
-        source, queue = ("clean", self._clean) if self._clean else ("new", self._new)
-        names: list[str] = []
-        with suppress(IndexError):
-            while len(names) < _INLINE_STAGE_BATCH:
-                names.append(queue.popleft())
-        if names:
-            self._move_to_ready(source, queue, names)
+    def stage(self, count: int) -> bool:
+        """Make up to `count` more free chunk files ready to be taken, and return whether there were any."""
+        for source, queue in ("clean", self._clean), ("new", self._new):
+            names: list[str] = []
+            with suppress(IndexError):
+                while len(names) < count:
+                    names.append(queue.popleft())
+                    self._staging.add(names[-1])
+            if names:
+                try:
+                    self._move_to_ready(source, queue, list(names))
+                finally:
+                    self._staging.difference_update(names)
+                return True
+        return False
 
     def stage_one(self, minimum: int) -> bool:
         """Make one more free chunk file ready to be taken if fewer than `minimum` are, and return whether it did."""
-        if len(self._ready) >= minimum:
-            return False
-        self._staging = 1
-        try:
-            source, name = "clean", self._clean.popleft()
-        except IndexError:
-            try:
-                source, name = "new", self._new.popleft()
-            except IndexError:
-                self._staging = 0
-                return False
-        try:
-            self._move_to_ready(source, self._new if source == "new" else self._clean, [name])
-        finally:
-            self._staging = 0
-        return True
+        return len(self._ready) < minimum and self.stage(1)
 
     def _move_to_ready(self, source: str, queue: deque[str], names: list[str]) -> None:
         """Durably move free chunk files from the directory `source` to `ready`, from which new chunks are taken.
