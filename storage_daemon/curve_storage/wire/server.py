@@ -128,7 +128,8 @@ class Request:
         """Answer the request.
 
         With `flush`, the reply does not wait for the end of this iteration of the event loop. It is written at once,
-        or together with the replies to the other requests that have arrived in the same read.
+        or together with the replies to the other requests that have arrived in the same read, or that are completed
+        between `Server.gather_replies` and `Server.flush_replies`.
         """
         if self._answered:
             raise Internal(f"request {self._id} of type {self.type} answered twice")
@@ -143,6 +144,8 @@ class Request:
         if connection.transport is not None:
             if flush and connection.is_receiving:
                 connection.flush_after_frames = True
+                flush = False
+            elif flush and connection.server.defer_flush(connection):
                 flush = False
             try:
                 connection.send(self.type, REPLY, 0, self._id, meta, payload, flush)
@@ -446,6 +449,9 @@ class Server:
         """Whether the server is in the middle of handling the frames from one read of a socket."""
         self.after_frames: Callable[[], None] | None = None
         """Called after all frames from one read of a socket have been handled, so that their work can be batched."""
+        self._is_gathering = False
+        # The connections with replies that wait for `flush_replies`, as an ordered set.
+        self._gathered: dict[ServerConnection, None] = {}
         self._logged = 0.0
         self._unlogged = 0
         self._tls = tls
@@ -536,6 +542,25 @@ class Server:
         if self._server is not None:
             await self._server.wait_closed()
             self._server = None
+
+    def gather_replies(self) -> None:
+        """Let urgent replies wait for `flush_replies`, so that those to one client share a system call and a wakeup."""
+        self._is_gathering = True
+
+    def defer_flush(self, connection: ServerConnection) -> bool:
+        """Return whether replies are being gathered. If so, `flush_replies` will flush the connection."""
+        if self._is_gathering:
+            self._gathered[connection] = None
+        return self._is_gathering
+
+    def flush_replies(self) -> None:
+        """Write the gathered replies, and stop gathering."""
+        self._is_gathering = False
+        if self._gathered:
+            connections = self._gathered
+            self._gathered = {}
+            for connection in connections:
+                connection.flush()
 
     def release(self, payload_length: int) -> None:
         """Stop counting a request toward the in-flight limits."""

@@ -172,6 +172,8 @@ class RaftHost:
         shared = await self.in_background(open_log)
         _log_damage(shared)
         self.engine = MultiRaftEngine(self.member_id, shared, self.config.raft, self._rng, self)
+        self.engine.gather_results = self._server.gather_replies
+        self.engine.send_results = self._server.flush_replies
         self._transport = RaftTransport(
             self.engine,
             Peers(self.config.raft, self.engine, self.notices, self.last_notices),

@@ -99,6 +99,9 @@ class MultiRaftEngine:
         """The earliest timer deadline of any group. `tick` has nothing to do before this time."""
         self.touched: set[int] = set()
         """The IDs of the groups that have had activity since the caller last cleared this set."""
+        self.gather_results: Callable[[], None] = lambda: None
+        self.send_results: Callable[[], None] = lambda: None
+        """These two are called before and after a round of applying, which passes results to the listener."""
         # Counters for the metrics, which the host resets when it publishes them.
         self.applied_entries = self.leaderships = 0
 
@@ -325,6 +328,19 @@ class MultiRaftEngine:
             committed = self._collect_dirty_groups(now)
             if committed and dispatch is not None:
                 dispatch()
+            if committed:
+                self._apply_all(committed, now)
+            # This runs only after all results have been sent, because no client is waiting for it.
+            for group, raft, entries in committed:
+                if self._is_running(group):
+                    self._finish_applying(group, raft, entries[-1].index, is_first_round)
+            is_first_round = False
+        return not self.backlog
+
+    def _apply_all(self, committed: list[tuple[Group, Raft, list[LogEntry]]], now: float) -> None:
+        """Apply the entries of several groups. Their results are sent together, since many can be for one client."""
+        self.gather_results()
+        try:
             # Applying can remove any group or mark it as corrupt, so each step checks the group again.
             for group, raft, entries in committed:
                 if group.raft is raft and self._is_running(group):
@@ -332,12 +348,8 @@ class MultiRaftEngine:
                         self._apply(group, entries, now)
                     except Corruption as error:
                         self.mark_corrupt(group, error)
-            # This runs only after all results have been sent, because no client is waiting for it.
-            for group, raft, entries in committed:
-                if self._is_running(group):
-                    self._finish_applying(group, raft, entries[-1].index, is_first_round)
-            is_first_round = False
-        return not self.backlog
+        finally:
+            self.send_results()
 
     def _is_running(self, group: Group) -> bool:
         """Return whether the replica has been neither removed nor replaced by a new one with the same ID."""
