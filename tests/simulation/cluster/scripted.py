@@ -80,10 +80,13 @@ def drain(script: Script, node: int) -> None:
 
 
 @contextmanager
-def scripted(servers: int, copysets: int = 1, replicas: int = 3) -> Iterator[Script]:
+def scripted(
+    servers: int, copysets: int = 1, replicas: int = 3, *, pool_files: int = 40, log_segments: int = 6
+) -> Iterator[Script]:
     """Start a cluster and write until the WAL is compacted, so that a new member needs a Raft snapshot."""
     world = World(5)
-    world.log_segments = (6,)
+    world.log_segments = (log_segments,)
+    world.pool_files = pool_files
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(servers)]
     script = Script(world, copysets, replicas)
     with simulated(world):

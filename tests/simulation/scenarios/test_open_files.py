@@ -83,7 +83,7 @@ class WaitsOnLoops:
 
 
 def test_no_event_loop_waits_for_the_disk_to_repair_a_block_or_to_serve_a_lagging_follower() -> None:
-    with scripted(3) as script, pytest.MonkeyPatch.context() as patch:
+    with scripted(3, log_segments=48) as script, pytest.MonkeyPatch.context() as patch:
         leader = script.machine(script.world.term().context.monitor.leaders[1, 1].leader)
         follower = next(machine for machine in script.world.chunkservers if machine is not leader)
         (copyset,) = leader.server.copysets.by_group.values()
@@ -94,7 +94,7 @@ def test_no_event_loop_waits_for_the_disk_to_repair_a_block_or_to_serve_a_laggin
         assert script.goes_on(CHUNKS) and copyset.fetches
 
         log = leader.host.engine.groups[copyset.group].raft.log
-        follower.process.kill()
+        script.world.kill(follower.process, power=False)
         first_missed = log.last + 1
         assert script.within(30, lambda: log.offset > first_missed) and log.base < first_missed - 1
         follower.process.start()
@@ -112,7 +112,7 @@ def test_no_event_loop_syncs_when_a_burst_of_writes_creates_more_files_than_may_
 
     with pytest.MonkeyPatch.context() as limit:
         limit.setattr(daemon, "open_file_limit", lambda *_: 32)
-        with scripted(3) as script, pytest.MonkeyPatch.context() as patch:
+        with scripted(3, pool_files=100) as script, pytest.MonkeyPatch.context() as patch:
             waits = WaitsOnLoops(script, patch)
             script.orders.append(write_new_chunks)
             assert script.goes_on(4)

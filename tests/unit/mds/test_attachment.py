@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from typing import Any
 
@@ -298,6 +299,44 @@ async def test_segment_spans_more_copysets_by_default_if_the_pool_has_disks_for_
     await cluster.term.namespace.create_volume("/a", GiB)
     segment = await allocate(cluster, await open_(cluster, "/a"), 0)
     assert len({copyset for _, copyset in segment.chunks()}) == width
+
+
+async def allocate_in_turns(cluster: Cluster, paths: list[str], segments: int) -> list[Counter[int]]:
+    """Allocate new volumes completely, and return for each the number of its segments in each copyset."""
+    tallies = [Counter[int]() for _ in paths]
+    for path in paths:
+        await cluster.term.namespace.create_volume(path, segments * GiB)
+    sessions = [await open_(cluster, path) for path in paths]
+    for index in range(segments):
+        for opened, tally in zip(sessions, tallies, strict=True):
+            segment = await allocate(cluster, opened, index * GiB)
+            tally.update({copyset for _, copyset in segment.chunks()})
+    return tallies
+
+
+async def start_with_default_placement(cluster: Cluster, capacity: int) -> None:
+    cluster.config = cluster.config.model_copy(update={"copysets_per_segment": None})
+    await cluster.lead()
+    await cluster.with_pool(3, copysets=24, capacity=capacity)
+    await cluster.drive(100)
+
+
+async def test_volume_stays_with_few_copysets_and_one_leader_on_the_same_disks(cluster: Cluster) -> None:
+    await start_with_default_placement(cluster, 1000 * GiB)
+    first, second = await allocate_in_turns(cluster, ["/a", "/b"], 48)
+    leaders = {key[1]: leader for key, (_, _, leader) in cluster.groups.items()}
+    for tally in first, second:
+        assert len(tally) == 2 and len({leaders[copyset] for copyset in tally}) == 1
+    assert not first.keys() & second.keys()
+
+
+@pytest.mark.parametrize(("capacity", "segments", "largest"), [(40, 36, 10), (200, 120, 32), (1200, 180, 50)])
+async def test_copyset_is_not_packed_beyond_what_can_be_balanced(
+    cluster: Cluster, capacity: int, segments: int, largest: int
+) -> None:
+    await start_with_default_placement(cluster, capacity * GiB)
+    (tally,) = await allocate_in_turns(cluster, ["/a"], segments)
+    assert max(tally.values()) == largest and len(tally) == 4
 
 
 async def test_chunk_ids_stay_unique_across_leader_changes(pooled: Cluster) -> None:

@@ -2,7 +2,7 @@
 
 `namespace` and `paths` manage the directory tree and the trash, `purging` empties it, and `gc` removes the purged
 volumes. A volume is thin-provisioned in segments of 1 GiB, each of which consists of chunks that are stored in
-copysets (`segments`, `allocation`, `chunk_ids`, `chunk_allocations`). `cuts` tells the copysets which snapshots a
+copysets (`segments`, `allocation`, `packing`, `chunk_ids`, `chunk_allocations`). `cuts` tells them which snapshots a
 volume has, and `facts` keeps a copy of its other records in some of them (`fact_homes`) for a restore.
 
 A volume has at most one writer, identified by (epoch, generation). The epoch increases when the volume passes to

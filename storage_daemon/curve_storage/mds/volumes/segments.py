@@ -25,8 +25,9 @@ from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.mds.volumes.packing import Twin, choose_twin, packing_limit
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
+from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
 
 MAX_SAMPLED_COPYSETS = 256
 """The maximum number of copysets considered for a new segment. Larger pools are sampled at random."""
@@ -217,9 +218,32 @@ class Segments:
                 where=where,
                 todo="Start the chunkservers that `curve status` reports as down",
             )
-        # The chunks are striped over `width` copysets, round robin.
         chosen = self._allocator.choose(weights, width)
+        # An administrator who sets the number wants that many copysets.
+        if self._context.config.copysets_per_segment is None:
+            for position, key in enumerate(chosen):
+                others = [other for other in weights if other not in chosen]
+                chosen[position] = self._pack(entry, key, others, SEGMENT_SIZE // width, now)
+        # The chunks are striped over `width` copysets, round robin.
         return pool, [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
+
+    def _pack(
+        self, entry: EntryRecord, chosen: CopysetKey, others: list[CopysetKey], size: int, now: float
+    ) -> CopysetKey:
+        """Return `chosen`, or one of `others` on the same disks that suits `size` more bytes better. See `packing`."""
+        tables = self._context.tables
+        monitor = self._context.monitor
+        members = set(tables.copysets[chosen].members)
+        of_volume = set(tables.segments_of(entry.id).copysets())
+        twins = [
+            Twin(key, monitor.leader(key, now), tables.chunks_in.get(key, 0) * CHUNK_SIZE, key in of_volume)
+            for key in (chosen, *others)
+            if set(tables.copysets[key].members) == members
+        ]
+        limit = min(
+            packing_limit(self._context.disk_usage(member)[0], len(tables.copysets_of[member])) for member in members
+        )
+        return choose_twin(twins, size, limit)
 
     def _width(self, pool: PoolRecord, sample: list[CopysetKey]) -> int:
         """Return the number of copysets for a new segment, given a sample of the pool's copysets."""
