@@ -12,6 +12,7 @@ from statistics import mean
 import pytest
 
 from curve_storage.block.client.volume import BlockVolume
+from curve_storage.consensus.host import append_batcher
 from curve_storage.consensus.host.append_batcher import MAX_DELAY_SECONDS
 from curve_storage.consensus.host.follower_choice import PATIENCE_SECONDS, PREFERENCE_SECONDS
 from curve_storage.units import BLOCK_SIZE
@@ -149,7 +150,10 @@ def test_preferred_follower_that_becomes_slightly_slower_is_replaced() -> None:
         await asyncio.sleep(1.1 * PREFERENCE_SECONDS)
         assert mean(await site.write(20)) < 0.0012
 
-    run(scenario)
+    with pytest.MonkeyPatch.context() as patch:
+        # A write that happens to queue behind another sync must not end the preference instead.
+        patch.setattr(append_batcher, "PATIENCE_SECONDS", 3 * PATIENCE_SECONDS)
+        run(scenario)
 
 
 def test_erratic_followers_delay_few_writes() -> None:
