@@ -208,8 +208,9 @@ class ServerConnection(ReplyingConnection):
         # closes in between, that request's share of the in-flight limits must be given back.
         self._has_undelivered = False
         self._undelivered_bytes = 0
-        # For `stalled_seconds`: how many bytes it last saw `received`, and since when that has not changed.
+        # For `stalled_seconds`: how many bytes it last saw `received` and `unsent`, and since when neither has changed.
         self._received_at_last_check = 0
+        self._unsent_at_last_check = 0
         self._stalled_since = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -217,7 +218,7 @@ class ServerConnection(ReplyingConnection):
         self.peer = _printable(transport.get_extra_info("peername"))
         self.opened = self.server.clock.monotonic()
         if (sock := transport.get_extra_info("socket")) is not None:
-            # The connection may already be closed, or be on a node socket.
+            # The connection may already be closed. A node socket lacks the option, and relies on `stalled_seconds`.
             with suppress(OSError):
                 # Let the kernel drop a peer that stops reading replies.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self.server.stall_timeout * 1000))
@@ -385,11 +386,14 @@ class ServerConnection(ReplyingConnection):
             self.close()
 
     def stalled_seconds(self, now: float) -> float:
-        """Return for how long the calls of this method have found the peer stuck in the middle of a frame."""
-        if self.is_mid_frame() and self.received == self._received_at_last_check:
+        """Return for how long the calls of this method have found the peer stuck in a frame, or not reading replies."""
+        unsent = self.unsent
+        has_progressed = self.received != self._received_at_last_check or unsent != self._unsent_at_last_check
+        if (self.is_mid_frame() or unsent > 0) and not has_progressed:
             self._stalled_since = self._stalled_since or now
             return now - self._stalled_since
         self._received_at_last_check = self.received
+        self._unsent_at_last_check = unsent
         self._stalled_since = 0.0
         return 0.0
 
@@ -609,7 +613,7 @@ class Server:
         self._sweeper = asyncio.get_running_loop().call_later(_SWEEP_INTERVAL, self._sweep)
 
     def _close_if_timed_out(self, connection: ServerConnection, now: float) -> None:
-        """Close a connection that hangs while closing, sends no HELLO, keeps a rejected token, or stalls in a frame."""
+        """Close a connection that hangs while closing, sends no HELLO, keeps a rejected token, or stalls."""
         if connection.transport is None:
             return
         auth = connection.auth

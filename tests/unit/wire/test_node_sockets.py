@@ -17,7 +17,7 @@ import pytest
 from curve_storage.errors import Unauthenticated, Unavailable
 from curve_storage.startup.config import TlsFiles
 from curve_storage.units import MiB
-from curve_storage.wire import node_sockets, tls
+from curve_storage.wire import node_sockets, server, tls
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.cleartext import KEY_SIZE, PROTOCOL, count_accepted
 from curve_storage.wire.messages import MessageType
@@ -105,6 +105,27 @@ async def test_data_passes_unencrypted_through_the_socket_and_the_connection_las
     assert node.pool.channel(node.address).connected, "the TLS mode Encrypt must not close it"
     assert count_accepted() == 0, "the operator waits for this number to reach 0 in the mode Encrypt"
     assert node.path.stat().st_mode & 0o077 == 0
+
+
+async def test_server_drops_a_client_that_stops_reading_but_not_an_idle_one(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "_SWEEP_INTERVAL", CHECK_SECONDS)
+    node.listen()
+    assert await node.call(MiB) == CLEAR_SOCKET
+    node.server.stall_timeout = 0.2
+    channel = node.pool.channel(node.address)
+    # The first sweep was scheduled with the original interval.
+    await asyncio.sleep(3)
+    assert channel.connected
+
+    node.server.handle(MessageType.CHUNK_READ, lambda request: request.reply(b"", bytes(MiB)), scope="volume")
+    assert channel._link is not None and channel._link.transport is not None
+    channel._link.transport.pause_reading()
+    calls = [channel.call(MessageType.CHUNK_READ, b"", b"", timeout=60) for _ in range(16)]
+    await until(lambda: node.server.connections == 0)
+    await channel.close()
+    await asyncio.gather(*calls, return_exceptions=True)
 
 
 async def test_tcp_stays_encrypted_beside_a_socket(node: Node) -> None:
