@@ -11,11 +11,13 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
+from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from curve_kube.client import KubeClient
 from curve_kube.objects.core import Node, Secret
@@ -24,6 +26,7 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.clients import etcd
+from curve_operator.controllers.cluster import deadline
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.connection import connect
 from curve_operator.model.observed import data_node
@@ -36,6 +39,7 @@ from curve_storage.startup.config import TlsFiles
 from curve_storage.units import GiB
 from testkit.intruder import Credentials, Intruder, Target
 from testkit.secret_watches import SecretWatches, watch_as_node
+from tests.support.chart_objects import only, rendered
 from tests.support.control_plane import ControlPlane, program
 from tests.support.fake_kubelet import FakeKubelet
 from tests.support.kube_objects import list_manifests
@@ -165,6 +169,24 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.fixture
+async def restricted_site(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    """The site with an operator that has only the permissions that the chart grants."""
+    chart = rendered("curve", NAMESPACE, None, only("operator"))
+    grants = [each for each in chart if each["kind"].endswith(("ServiceAccount", "Role", "RoleBinding"))]
+    text = yaml.safe_dump_all(grants)
+    await site.kubectl("apply", "-f", "-", text=text)
+    config = yaml.safe_load(site.plane.kubeconfig.read_text())
+    token = site.plane.kubectl("create", "token", "curve-operator", "-n", NAMESPACE).stdout.strip()
+    config["users"][0]["user"] = {"token": token}
+    (tmp_path / "operator.kubeconfig").write_text(json.dumps(config))
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "operator.kubeconfig"))
+    async with connect() as kube:
+        site.operator.kube = kube
+        yield site
+    await site.kubectl("delete", "-f", "-", text=text)
+
+
+@pytest.fixture
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as made:
         yield made
@@ -271,6 +293,39 @@ async def test_stolen_credentials_are_refused_after_the_replacement_and_io_conti
     assert await writer > 100
     await volume.write(0, bytes(4096))
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/later", size=GiB))
+    for each in (intruder, volume, cluster):
+        await each.close()
+
+
+async def test_restarts_at_every_deadline_keep_the_data_and_the_quorum_of_etcd(
+    restricted_site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = restricted_site
+    await site.until(lambda: site.status["health"] == "Healthy" and not site.status["waitingFor"])
+    files = tmp_path / "demo-mds-0" / "tls"
+    tls = TlsFiles(ca=files / "ca.crt", cert=files / "tls.crt", key=files / "tls.key")
+    config = ClientConfig(mds=site.status["endpoints"]["mds"], tls=tls)
+    cluster = Cluster(config)
+    await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path="/kept", size=GiB))
+    volume = await BlockVolume.open(cluster, path="/kept", timeout=120)
+    block = os.urandom(4096)
+    await volume.write(0, block)
+    await volume.close()
+    await cluster.close()
+    intruder = Intruder(await describe_target(site), tmp_path / "intruder")
+
+    monkeypatch.setattr(deadline, "PHASE_TIMEOUT", timedelta())
+    monkeypatch.setattr(deadline, "TIME_PER_RESTART", timedelta())
+    site.pods.stale.add(f"{names.chunkserver_name('demo', 'c0', '/d')}-0")
+    await site.kube.patch(CurveCluster, "demo", NAMESPACE, {"spec": {"credentials": {"generation": 1}}})
+    await site.until(lambda: site.condition["reason"] == "Replaced")
+    await site.until(lambda: site.status["health"] == "Healthy" and not site.status["waitingFor"])
+
+    after = await intruder.try_everything(await describe_target(site))
+    assert not any(after.values()), after
+    cluster = Cluster(config)
+    volume = await BlockVolume.open(cluster, path="/kept", timeout=120)
+    assert bytes(await volume.read(0, 4096)) == block
     for each in (intruder, volume, cluster):
         await each.close()
 

@@ -57,6 +57,8 @@ class Leak:
         self.kept_unready: set[str] = set()
         """The StatefulSets whose pods keep running as they are, but are not ready."""
         self.deleted_pods: list[str] = []
+        self.api_clock_offset = timedelta()
+        """How far the API server's clock is ahead of the operator's."""
 
     @staticmethod
     def pod(name: str, node: str, secret: str, application: str = "curve-csi", created: datetime = START) -> Pod:
@@ -89,6 +91,7 @@ class Leak:
         name = manifest["metadata"]["name"]
         if name.startswith(tuple(self.unwritable)):
             raise Unavailable("cannot write the Secret", where=name)
+        manifest["metadata"]["managedFields"] = [{"time": (self.world.now + self.api_clock_offset).isoformat()}]
         self.world.objects["Secret", name] = manifest
         self.writes.append(manifest)
 
@@ -315,22 +318,50 @@ async def test_intruder_who_keeps_copysets_unhealthy_delays_the_restarts_only_un
     world = leak.world
     world.mds = replace(world.mds, copysets_healthy=0)
     leak.request(generation=1)
-    condition = await leak.reach("Renaming")
+    await leak.reach("Renaming")
+    condition = await leak.reconcile(10)
+    assert condition is not None
     deadline = datetime.fromisoformat(condition.message.rpartition("the deadline of this phase is ")[2])
-    # Three etcd members, three chunkservers, the MDS and the snapshotclone service restart one after another.
-    assert deadline - START == timedelta(minutes=1 + 10 + 8)
+    # Only the three etcd members and the MDS have restarted.
+    assert deadline - START == timedelta(minutes=1 + 10 + 4 * 3)
 
     def count_moved() -> int:
         workloads = (world.objects["StatefulSet", name] for name in world.chunkservers())
         return sum(world.settings.keyring_secret in str(each) for each in workloads)
 
-    await leak.reconcile(10)
     world.now = deadline - timedelta(seconds=1)
     await leak.reconcile()
     assert count_moved() == 0
     await leak.reconcile()
     assert count_moved() == 3
     await leak.reach("Replaced")
+
+
+async def test_slow_but_steady_restarts_of_many_nodes_never_reach_the_deadline(make_world: type[World]) -> None:
+    leak = Leak(make_world(DIRECTORIES, nodes=20))
+    world = leak.world
+    leak.request(generation=1)
+    await leak.reach("Renaming")
+    moved = 0
+    while moved < 20:
+        # Each node takes two minutes.
+        world.later(seconds=100)
+        await leak.reconcile()
+        before = moved
+        moved = sum(world.settings.keyring_secret in str(world.objects["StatefulSet", n]) for n in world.chunkservers())
+        assert moved <= before + 1
+
+
+async def test_etcd_member_that_cannot_terminate_does_not_keep_the_old_keys_valid(leak: Leak) -> None:
+    leak.request(generation=1)
+    await leak.reach("Distributing")
+    (hung,) = (pod for pod in leak.world.pods if pod["owner"] == "demo-etcd-a")
+    hung["metadata"]["deletionTimestamp"] = leak.world.now.isoformat()
+    leak.kept_unready = {"demo-etcd-a"}
+    await leak.reach("Revoking")
+    leak.world.now += PHASE_TIMEOUT
+    condition = await leak.reconcile(5)
+    assert condition is not None and condition.message.startswith("waiting for demo-etcd-a to restart")
 
 
 async def test_object_servers_of_a_paused_file_system_get_only_the_new_names_at_the_deadline(leak: Leak) -> None:
@@ -371,16 +402,20 @@ async def test_compromised_node_does_not_get_the_new_names_at_the_deadline(leak:
     assert moved == [True, True, False]
 
 
-async def test_pod_that_never_answers_is_restarted_once_before_the_replacement_is_reported(leak: Leak) -> None:
+@pytest.mark.parametrize("offset", [timedelta(hours=hours) for hours in (0, -2, 2)])
+async def test_pod_that_never_answers_is_restarted_once_before_the_replacement_is_reported(
+    leak: Leak, offset: timedelta
+) -> None:
     old = leak.value("demo-ca", "tls.crt")
-    leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls"))
+    leak.api_clock_offset = offset
+    leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls", created=START + offset))
     leak.request(generation=1)
     await leak.reach("Revoking")
     assert await leak.phase_after(10) == "Revoking"
     assert old not in leak.value("demo-mds-tls", "ca.crt") and not leak.deleted_pods
     leak.world.now += PHASE_TIMEOUT
     assert await leak.phase_after(1) == "Revoking"
-    leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls", created=leak.world.now))
+    leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls", created=leak.world.now + offset))
     assert await leak.phase_after(2) == "Replaced"
     assert leak.deleted_pods == ["flooded"]
 

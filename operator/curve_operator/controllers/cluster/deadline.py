@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
+from curve_kube.objects.core import Secret
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
@@ -22,31 +23,39 @@ from curve_operator.model.replacement import Phase
 
 PHASE_TIMEOUT = timedelta(minutes=10)
 """How long a phase waits. The kubelets update the pods' files, and etcd restarts, in a fraction of this time."""
-TIME_PER_RESTART = timedelta(minutes=1)
-"""How much longer the phase RENAMING waits for each step of its rolling restart."""
+TIME_PER_RESTART = timedelta(minutes=3)
+"""How much longer the phase RENAMING waits for each step of its rolling restart that has begun."""
 
 
-def find_deadline(observed: ObservedCluster, phase: Phase, started: datetime) -> datetime:
+def find_deadline(context: PlanContext, phase: Phase, started: datetime) -> datetime:
     """Return the deadline of a phase that began at `started`."""
     if phase is not Phase.RENAMING:
         return started + PHASE_TIMEOUT
+    # Only progress earns time. A large cluster can thus finish its restarts, but gives an intruder who blocks them no
+    # more time than a small one.
+    objects = context.observed.objects
+    superseded = set(context.settings.superseded_secrets(objects.of_kind(Secret)))
+    moved = [
+        each
+        for each in objects.of_kind(StatefulSet)
+        if all(superseded.isdisjoint(volume.secret_names) for volume in each.spec.template.spec.volumes)
+    ]
     # The daemons of one kind on one node restart together.
-    workloads = observed.objects.of_kind(StatefulSet)
-    steps = {(component_of(each), is_local(each), data_node(each) or each.name) for each in workloads}
+    steps = {(component_of(each), is_local(each), data_node(each) or each.name) for each in moved}
     return started + PHASE_TIMEOUT + len(steps) * TIME_PER_RESTART
 
 
-def plan_forced_restarts(context: PlanContext, plan: Plan, phase: Phase, deadline: datetime) -> list[str]:
+def plan_forced_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[str]:
     """Restart, all at once, what may not have loaded the keys of an overdue phase. Return the names to wait for."""
-    waited_for = _plan_etcd_restarts(context, plan)
+    waited_for = _plan_etcd_restarts(context, plan, phase)
     # The earlier phases need not restart a pod that has not confirmed. At worst, it loses its connections until its
     # files are updated. But the replacement must not be reported as complete while a pod may accept the old keys.
     if phase is Phase.REVOKING:
-        waited_for += _plan_unconfirmed_restarts(context, plan, deadline)
+        waited_for += _plan_unconfirmed_restarts(context, plan)
     return sorted(set(waited_for))
 
 
-def _plan_etcd_restarts(context: PlanContext, plan: Plan) -> list[str]:
+def _plan_etcd_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[str]:
     """Restart the etcd members that were started with other CAs, because etcd loads them only at startup."""
     observed = context.observed
     if context.settings.etcd.external:
@@ -62,25 +71,27 @@ def _plan_etcd_restarts(context: PlanContext, plan: Plan) -> list[str]:
             plan.add(Apply(manifest, reason))
             waited_for.append(live.name)
         for pod in observed.pods_of(live.name):
-            if pod.metadata.annotations.get(names.ANNOTATION_TRUST, "") == trust:
+            # A terminating pod may date from before the replacement, when the annotation was empty too.
+            if pod.metadata.annotations.get(names.ANNOTATION_TRUST, "") == trust and not pod.is_deleting:
                 continue
             # A StatefulSet does not replace a pod that is not ready.
             if not pod.is_deleting:
                 plan.add(Delete(Pod, pod.name, reason))
-            if confirmation.is_on_usable_node(context.settings, observed, pod):
+            # A pod with a hung disk never terminates. That may delay the final report, but not the revocation.
+            must_wait = phase is Phase.REVOKING or not pod.is_deleting
+            if must_wait and confirmation.is_on_usable_node(context.settings, observed, pod):
                 waited_for.append(live.name)
     return waited_for
 
 
-def _plan_unconfirmed_restarts(context: PlanContext, plan: Plan, deadline: datetime) -> list[str]:
+def _plan_unconfirmed_restarts(context: PlanContext, plan: Plan) -> list[str]:
     """Restart each pod that has not confirmed the revocation, but only once."""
     waited_for = []
     for pod in confirmation.list_unconfirmed(context.settings, context.observed, Phase.REVOKING):
         # The report of an etcd member does not show what it trusts.
         if component_of(pod) == etcd.NAME:
             continue
-        created = pod.metadata.creation_timestamp
-        is_restarted = bool(created) and parse_time(created) >= deadline
+        is_restarted = _is_newer_than_its_secrets(context.observed, pod)
         if not is_restarted and not pod.is_deleting:
             plan.add(
                 Delete(Pod, pod.name, f"{pod.name} has not confirmed by the deadline that it refuses the old keys")
@@ -89,3 +100,15 @@ def _plan_unconfirmed_restarts(context: PlanContext, plan: Plan, deadline: datet
         if not is_restarted or pod.name in context.observed.credentials.reports:
             waited_for.append(pod.name)
     return waited_for
+
+
+def _is_newer_than_its_secrets(observed: ObservedCluster, pod: Pod) -> bool:
+    """Return whether a pod was created after the last change of its Secrets.
+
+    All these times are from the API server's clock, with which the operator's may disagree.
+    """
+    secrets = (observed.objects.manifest_of(each) for each in confirmation.mounted_secrets(observed, pod))
+    records = (record for secret in secrets for record in secret["metadata"].get("managedFields", ()))
+    changes = [parse_time(record["time"]) for record in records if "time" in record]
+    created = pod.metadata.creation_timestamp
+    return bool(created) and all(change < parse_time(created) for change in changes)

@@ -141,8 +141,10 @@ async def list_owned(
 
     async def list_kind(kind: type[KubeObject]) -> None:
         async for manifest in kube.list_manifests(kind, namespace, labels=selector):
-            # On a large cluster, these records would take most of the operator's memory.
-            manifest["metadata"].pop("managedFields", None)
+            # On a large cluster, these records would take most of the operator's memory. Those of the few Secrets tell
+            # `deadline` when each was last changed.
+            if kind is not Secret:
+                manifest["metadata"].pop("managedFields", None)
             found.append(manifest)
 
     await asyncio.gather(*map(list_kind, kinds))

@@ -107,7 +107,7 @@ def _effective_phase(state: Replacement, request: str, now: datetime) -> Phase:
 
 def _plan_phase(context: PlanContext, plan: Plan, phase: Phase, states: dict[str, Replacement]) -> None:
     """Wait for a phase that has a deadline, or begin the next one. `states` has the Secrets in this phase, by name."""
-    deadline = find_deadline(context.observed, phase, min(state.started for state in states.values()))
+    deadline = find_deadline(context, phase, min(state.started for state in states.values()))
     if unfinished := _plan_end_of_phase(context, plan, phase, deadline):
         what = _find_etcd_remedy(context) or unfinished
         _report_waiting(plan, phase, f"{what}; the deadline of this phase is {format_time(deadline)}")
@@ -202,7 +202,7 @@ def _plan_end_of_phase(context: PlanContext, plan: Plan, phase: Phase, deadline:
     if any(isinstance(action, IssueCertificate | StoreTrustBundle) for action in plan.actions):
         return f"the Secrets of the certificates {_GOALS[phase]}"
     if is_overdue:
-        restarting = plan_forced_restarts(context, plan, phase, deadline)
+        restarting = plan_forced_restarts(context, plan, phase)
         return f"{names.abbreviate(restarting)} to restart and {_GOALS[phase]}" if restarting else ""
     lagging = confirmation.find_lagging(settings, observed, phase)
     return f"{lagging} {_GOALS[phase]}" if lagging else ""
