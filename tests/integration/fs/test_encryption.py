@@ -18,7 +18,7 @@ from curve_storage.crypto.keyring import Keyring
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
-from testkit.playground.fs_cluster import cold_mount, volume_store
+from testkit.playground.fs_cluster import cold_mount, read_metric, volume_store
 from tests.integration.fs.cluster import UP_TIMEOUT, FsPlayground, until
 from tests.integration.fs.test_crashes import load
 from tests.integration.fs.test_maintenance import follow
@@ -77,6 +77,7 @@ def test_plaintext_is_on_no_disk_unless_the_file_system_is_plain(
 
     with volume_store(layout, name, GiB) as store, files.made(name, store, encrypted=name == "secret") as mounted:
         (mounted.one / "large").write_bytes(contents["large"])
+        until(lambda: read_metric(layout, "volumehost", "curve_fs_direct_write_bytes_total", filesystem=name) > 0)
         with (mounted.one / "compacted").open("wb", buffering=0) as file:
             for at in range(0, sizes["compacted"], 8 * KiB):
                 file.write(contents["compacted"][at : at + 8 * KiB])

@@ -13,6 +13,7 @@ from curve_storage.block.client import data_path
 from curve_storage.block.client.data_path import DataPath
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.sequence import RetryNumbering
+from curve_storage.fs.objectserver.service import ObjectService
 from curve_storage.fs.objectserver.volume_backend import uploads
 from curve_storage.fs.objectserver.volume_backend.uploads import Uploads
 from curve_storage.wire import tickets, write_tickets
@@ -88,6 +89,11 @@ def uploads_never_expire(patch: pytest.MonkeyPatch) -> None:
 @mutation("A mount can begin any number of uploads", OBJECTS, "abandoned uploads")
 def uploads_are_unlimited(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Uploads, "_has_room", lambda *_: True)
+
+
+@mutation("Uploads that wait for space take all requests of the object server", OBJECTS, "blocked uploads")
+def blocked_uploads_are_unlimited(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ObjectService, "_limit_writes", lambda _, work, *arguments: work(*arguments))
 
 
 @mutation("The write tickets of an object server outlast its takeover", OBJECTS, "write tickets and takeovers")

@@ -13,19 +13,23 @@ import pytest
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.write_handlers import WriteHandlers
+from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.consensus.multiraft import engine
 from curve_storage.errors import (
     CurveError,
     Fenced,
     InvalidArgument,
+    NoSpace,
     NotFound,
     NotLeader,
+    OldSequence,
     PermissionDenied,
     StoreReadOnly,
     Unavailable,
 )
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.objectserver import maintenance
-from curve_storage.fs.objectserver.volume_backend import repair
+from curve_storage.fs.objectserver.volume_backend import repair, uploads
 from curve_storage.fs.objectserver.volume_backend.uploads import MAX_UPLOADS_PER_MOUNT, UPLOAD_SECONDS
 from curve_storage.fs.protocol.model import OBJECT_SIZE, encrypted_size
 from curve_storage.fs.protocol.requests.base import SCOPE
@@ -324,8 +328,8 @@ def test_ticket_of_an_abandoned_upload_never_overwrites_another_object() -> None
 async def abandoned_uploads(scenario: Scenario) -> None:
     mount, other = await two_mounts(scenario)
     before = await mount.store.space()
-    uploads = [await mount.begin() for _ in range(MAX_UPLOADS_PER_MOUNT)]
-    await mount.send(uploads[0].part, GARBAGE)
+    begun = [await mount.begin() for _ in range(MAX_UPLOADS_PER_MOUNT)]
+    await mount.send(begun[0].part, GARBAGE)
     assert not await mount.store.begin_upload(mount.new_object()[0], SIZE), "a mount can reserve the whole store"
     await other.begin()
     assert (await mount.store.space()).free < before.free
@@ -390,7 +394,7 @@ async def large_objects(scenario: Scenario) -> None:
     request = snapshots_pb2.CreateRequest(volumes=[pb.VolumeRef(path="/store")], name="first", skip_flush=True)
     await scenario.cluster.mds.snapshots.Create(request, timeout=30)
     assert not await mount.put(MiB), "a ticket from before the snapshot has changed it"
-    assert await mount.put(MiB)
+    assert await mount.put(OBJECT_SIZE)
     await mount.check_objects()
     await assert_store_intact(scenario)
 
@@ -398,6 +402,117 @@ async def large_objects(scenario: Scenario) -> None:
 def test_large_objects_are_written_directly_also_with_a_snapshot_of_the_volume(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.cluster.world.SEGMENT", 16 * MiB)
     run(large_objects, disk_size=2048 * MiB)
+
+
+async def rebuilt_replica(scenario: Scenario) -> None:
+    """A replica misses the use of one ticket and the revocation of another, gets a Raft snapshot, and then leads."""
+    mount, other = await two_mounts(scenario)
+    world = scenario.world
+    with tickets_never_expire() as patch:
+        patch.setattr(engine, "MAX_RETAINED_EXTERNAL_ENTRIES", 1)
+        patch.setattr(uploads, "UPLOAD_SECONDS", 400.0)
+        # This upload stays open, so the low-water mark does not pass the tickets below.
+        unused = await mount.begin()
+        group = unused.write.group
+        lagging = next(each for each in world.chunkservers if not unused.part.address.startswith(each.process.name))
+        world.scheduler.later(0, partial(world.kill, lagging.process, power=True))
+        await asyncio.sleep(5)
+        used, revoked = await mount.begin(), await mount.begin()
+        await mount.finish(used)
+        await mount.store.begin_upload(revoked.name, 0)
+        for size in (SIZE, *[260 * KiB] * 4):
+            await other.put(size)
+        # A large discard causes a checkpoint, after which the leader drops the log entries.
+        await other.store.delete([other.objects.popitem()[0]])
+        await asyncio.sleep(40)
+        world.scheduler.later(0, lagging.process.start)
+        await asyncio.sleep(20)
+        assert any("sending a snapshot" in line for line in world.trace)
+        while not lagging.server.copysets.by_group[group].leader:
+            (leader,) = (each for each in world.chunkservers if each.server.copysets.by_group[group].leader)
+            leader.process.loop.call_soon(leader.host.transfer_leader, group, lagging.host.member_id)
+            await asyncio.sleep(0.5)
+        for upload in (used, revoked):
+            await assert_refused(mount.send(upload.part, GARBAGE), "used or revoked")
+        await mount.finish(unused)
+        await mount.check_objects()
+        await other.check_objects()
+
+
+def test_leader_that_was_rebuilt_from_a_snapshot_refuses_used_tickets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.simulation.cluster.world.SEGMENT", MiB)
+    run(rebuilt_replica, disk_size=2048 * MiB)
+
+
+async def backed_up_store(scenario: Scenario) -> None:
+    mount = Mount(scenario, 1, 11)
+    volume = pb.VolumeRef(path="/store")
+
+    async def take_snapshot(name: str) -> int:
+        request = snapshots_pb2.CreateRequest(volumes=[volume], name=name, skip_flush=True)
+        return (await scenario.cluster.mds.snapshots.Create(request, timeout=30)).snapshots[0].sn
+
+    async def read_changes(name: str, base_sn: int) -> bytes:
+        """Read what an incremental backup would."""
+        reader = await SnapshotReader.open(scenario.cluster, snapshots_pb2.SnapshotRef(volume=volume, name=name))
+        changes = [bytes(await reader.read(*extent)) async for extent in reader.extents(base_sn, 0)]
+        await reader.close()
+        return b"".join(changes)
+
+    first = await take_snapshot("first")
+    await mount.wait_for_direct_writes()
+    between, late = await mount.begin(), await mount.begin()
+    receipt = await mount.send(between.part, between.data[:DIRECT_SIZE])
+    await take_snapshot("second")
+    changes = await read_changes("second", first)
+    assert between.data[:DIRECT_SIZE] in changes
+    await assert_refused(mount.send(late.part, GARBAGE), "", OldSequence)
+    await mount.commit(between, receipt)
+    await mount.store.put(late.name, late.data)
+    await mount.store.delete([between.name])
+    assert await mount.put()
+    assert await read_changes("second", first) == changes, "the snapshot has changed"
+
+
+def test_backup_of_the_volume_has_the_direct_writes_before_its_snapshot_and_no_later_ones() -> None:
+    run(backed_up_store)
+
+
+async def blocked_uploads(step: str, scenario: Scenario) -> None:
+    """The object server's own writes wait for space in the pool, while more uploads arrive than it has room for."""
+    first = Mount(scenario, 1, 11)
+    await first.put()
+    work = []
+    for session in range(20, 30):
+        mount = Mount(scenario, 1, session)
+        for _ in range(MAX_UPLOADS_PER_MOUNT):
+            upload = await mount.begin()
+            if step == "begin":
+                work.append(partial(mount.store.begin_upload, upload.name, SIZE))
+            else:
+                work.append(partial(mount.commit, upload, await mount.send(upload.part, upload.data[:DIRECT_SIZE])))
+
+    def refuse(*_: object) -> None:
+        raise NoSpace("the pool is full")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WriteHandlers, "_admit_write", refuse)
+        # A change of the index is waiting, and so is every later request that must make the index durable.
+        tasks = [asyncio.ensure_future(first.store.delete([first.objects.popitem()[0]]))]
+        for each in work:
+            await asyncio.sleep(0.01)
+            tasks.append(asyncio.ensure_future(each()))
+        await asyncio.sleep(1)
+        for name, data in scenario.objects.items():
+            assert await scenario.store.get(name, 0, len(data)) == data
+    await asyncio.gather(*tasks, return_exceptions=True)
+    await asyncio.sleep(UPLOAD_SECONDS)
+    await first.wait_for_direct_writes()
+
+
+@pytest.mark.parametrize("step", ["begin", "commit"])
+def test_reads_continue_while_uploads_are_blocked(step: str) -> None:
+    run(partial(blocked_uploads, step))
 
 
 async def unreachable_chunkservers(scenario: Scenario) -> None:
@@ -493,6 +608,7 @@ SCENARIOS = {
     "replayed write tickets": replayed_tickets,
     "late write tickets": late_tickets,
     "abandoned uploads": abandoned_uploads,
+    "blocked uploads": partial(blocked_uploads, "commit"),
     "write tickets and takeovers": takeover,
 }
 """The scenarios that must detect a mutation, by its focus."""

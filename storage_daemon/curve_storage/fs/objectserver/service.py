@@ -54,11 +54,11 @@ from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring
 from curve_storage.wire.write_tickets import Receipt, WriteTicket
 
-_MAX_CONCURRENT_PUTS: Final = 96
-_MAX_PUT_BYTES: Final = 112 * MiB
-"""The limit on the bytes of puts in progress.
+_MAX_CONCURRENT_WRITES: Final = 96
+_MAX_WRITE_BYTES: Final = 112 * MiB
+"""The limit on the bytes of writes in progress. A write is a put, or the request that begins or commits an upload.
 
-The put limits are below the server's overall limits, so that reads and deletes continue while puts are blocked, for
+The write limits are below the server's overall limits, so that reads and deletes continue while writes are blocked, for
 example by a full pool.
 """
 
@@ -106,13 +106,15 @@ class ObjectService:
         self._backend = backend
         self._tasks = TaskSet()
         self._put_locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
-        self._puts = self._put_bytes = 0
+        self._writes = self._write_bytes = 0
 
     def register(self, server: Server) -> None:
         routes: dict[int, Handler] = {
-            protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
-            protocol.PREPARE: _prepare, protocol.CLEAR: _clear, protocol.SPACE: _space, protocol.TICKETS: _tickets,
-            protocol.BEGIN_UPLOAD: _begin_upload, protocol.COMMIT_UPLOAD: _commit_upload,
+            protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list, protocol.PREPARE: _prepare,
+            protocol.CLEAR: _clear, protocol.SPACE: _space, protocol.TICKETS: _tickets,
+            protocol.PUT: partial(self._limit_writes, self._put),
+            protocol.BEGIN_UPLOAD: partial(self._limit_writes, _begin_upload),
+            protocol.COMMIT_UPLOAD: partial(self._limit_writes, _commit_upload),
         }  # fmt: skip
         for kind, work in routes.items():
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
@@ -160,6 +162,24 @@ class ObjectService:
     def _start(self, request: Request, work: Awaitable[bytes | memoryview | None]) -> None:
         self._tasks.spawn(_reply(request, work))
 
+    async def _limit_writes(
+        self, work: Handler, request: Request, object_request: ObjectRequest, store: ObjectStore
+    ) -> bytes | memoryview | None:
+        """Run the handler of a write, or raise Overloaded if too many are in progress."""
+        size = len(request.payload)
+        if self._writes >= _MAX_CONCURRENT_WRITES or self._write_bytes + size > _MAX_WRITE_BYTES:
+            raise Overloaded(
+                f"the object server is overloaded: {self._writes} objects are waiting to be written",
+                todo="If this persists, check `curve status`",
+            )
+        self._writes += 1
+        self._write_bytes += size
+        try:
+            return await work(request, object_request, store)
+        finally:
+            self._writes -= 1
+            self._write_bytes -= size
+
     async def _put(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
         if object_request.name.endswith(RELEASED_SUFFIX):
             _require_administrator(request)
@@ -171,22 +191,10 @@ class ObjectService:
             _require_owner(request, object_request.name)
             await _check_marker(store)
         _check_transit(object_request, crc32c(request.payload))
-        size = len(request.payload)
-        if self._puts >= _MAX_CONCURRENT_PUTS or self._put_bytes + size > _MAX_PUT_BYTES:
-            raise Overloaded(
-                f"the object server is overloaded: {self._puts} objects are waiting to be written",
-                todo="If this persists, check `curve status`",
-            )
-        self._puts += 1
-        self._put_bytes += size
-        try:
-            # Serialize puts of the same name. A failed put removes its file, which a concurrent retry may already have
-            # acknowledged.
-            async with self._put_locks.setdefault((object_request.filesystem, object_request.name), asyncio.Lock()):
-                await store.put(object_request.name, request.payload)
-        finally:
-            self._puts -= 1
-            self._put_bytes -= size
+        # Serialize puts of the same name. A failed put removes its file, which a concurrent retry may already have
+        # acknowledged.
+        async with self._put_locks.setdefault((object_request.filesystem, object_request.name), asyncio.Lock()):
+            await store.put(object_request.name, request.payload)
 
     async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes | memoryview:
         if object_request.name != MARKER_NAME:
