@@ -64,7 +64,13 @@ class StartupWaiter:
         async def registered() -> str | None:
             reply = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
             online = _online(reply, mds_pb2.POOL_KIND_BLOCK)
-            return None if online >= count else f"{online} of {count} chunkservers are online"
+            if online < count:
+                return f"{online} of {count} chunkservers are online"
+            # A pool that is created earlier has to move replicas to the processes that register late.
+            state = self._layout.state
+            further = sum(len(each.process_ids[1:]) for each in reply.chunkservers)
+            missing = state.chunkservers * (state.processes_per_disk - 1) - further
+            return f"{missing} of their processes have not registered" if missing > 0 else None
 
         await self._wait_until("the chunkservers to register", registered)
         pools = await client.topology.ListPools(mds_pb2.Empty(), timeout=5.0)
