@@ -14,6 +14,7 @@ from curve_storage.consensus.api import CheckpointPolicy, Membership, Role
 from curve_storage.consensus.config import ConsensusConfig, LogConfig, RaftConfig
 from curve_storage.consensus.entry import pack_membership
 from curve_storage.consensus.host.snapshot_sender import SnapshotBegin
+from curve_storage.consensus.wal.writer import SyncLatencyEstimator
 from curve_storage.errors import Aborted, DiskFailed, NotLeader, Overloaded, Unavailable
 from tests.integration.consensus import hosts
 from tests.integration.consensus.hosts import GROUP, SMALL, Cluster, until
@@ -51,6 +52,23 @@ async def test_periodic_tick_runs_under_constant_load(cluster: Cluster, monkeypa
     while time.monotonic() < end:
         await cluster.propose(b"again")
     assert len(looks) >= 4
+
+
+async def test_follower_with_a_fast_disk_syncs_a_command_before_it_applies_the_previous_one(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both happen on the event loop, and the leader waits only for the sync."""
+    monkeypatch.setattr(SyncLatencyEstimator, "is_fast", True)
+    await cluster.start(1, 2)
+    await cluster.propose(b"first")
+    follower = next(node for node in cluster.nodes.values() if node is not cluster.leader())
+    log = follower.live.engine.raft_of(GROUP).log
+    was_sync_pending: list[bool] = []
+    monkeypatch.setattr(follower.machine, "flush_applied", lambda: was_sync_pending.append(log.persisted < log.last))
+    for _ in range(50):
+        await cluster.propose(b"again")
+    # A heartbeat that arrives just before a sync can still make the follower apply first.
+    assert was_sync_pending.count(False) >= 40
 
 
 async def test_commands_are_replicated_and_results_returned_to_proposer(cluster: Cluster) -> None:

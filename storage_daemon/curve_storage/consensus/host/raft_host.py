@@ -250,10 +250,11 @@ class RaftHost:
         now = self._monotonic()
         try:
             is_backlog_empty = engine.flush(now, self._dispatch, with_backlog)
-            if not is_backlog_empty:
-                self._flushes.queue()
             # The engine dispatches before it applies entries. Send what it has produced since.
             self._dispatch()
+            # Queue this last, so that a WAL batch that is written on the event loop runs before the backlog.
+            if not is_backlog_empty:
+                self._flushes.queue()
             # A full WAL needs maintenance at the next tick, whatever the deadlines of the groups are.
             due = now if engine.log.stalled else engine.due
             if self._ticker.is_late_for(due, now):
