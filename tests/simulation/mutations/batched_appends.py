@@ -34,19 +34,30 @@ def late_followers_stay_preferred(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FollowerChoice, "record_failure", lambda _: None)
 
 
-@mutation("A leader never compares its followers again", BATCHED_APPENDS, "slightly slower")
+@mutation("A leader never compares its followers again", BATCHED_APPENDS, "compared again")
 def preferences_never_expire(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(follower_choice, "PREFERENCE_SECONDS", 3600.0)
 
 
 @mutation("A follower that was late is soon relied on again", BATCHED_APPENDS, "erratic")
 def failures_are_forgotten_quickly(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(follower_choice, "RACES_AFTER_FAILURE", 1)
+    patch.setattr(follower_choice, "RACES", 1)
+    patch.setattr(follower_choice, "TOLERATED_SLOWDOWN", 10.0)
+
+
+@mutation("A slow follower stays preferred as long as it is never late", BATCHED_APPENDS, "never late")
+def only_late_writes_count(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FollowerChoice, "record_write", lambda *_: None)
 
 
 @mutation("A leader relies on one follower although both have slow disks", BATCHED_APPENDS, "slow disks")
 def slow_races_count(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(follower_choice, "PATIENCE_SECONDS", 60.0)
+    record = FollowerChoice.record_race
+
+    def record_as_fast(self: FollowerChoice, winner: int, seconds: float, now: float) -> None:
+        record(self, winner, min(seconds, follower_choice.PATIENCE_SECONDS), now)
+
+    patch.setattr(FollowerChoice, "record_race", record_as_fast)
 
 
 @mutation("The commit index for a read waits for the follower's next batch", BATCHED_APPENDS, "read after write")

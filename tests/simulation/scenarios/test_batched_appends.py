@@ -7,7 +7,6 @@ import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from statistics import mean
 
 import pytest
 
@@ -26,6 +25,8 @@ FAST_DISK_SECONDS = 0.0001
 SLOWER_DISK_SECONDS = 0.0008
 NORMAL_WRITE_SECONDS = 0.002
 """The longest write with either of those disks. The simulator adds up to a millisecond to each sync."""
+NEVER_LATE_DISK_SECONDS = 0.0018
+"""A disk that makes most writes take longer than that, but does not exhaust the leader's patience."""
 
 
 class FastSite(Site):
@@ -63,9 +64,12 @@ class FastSite(Site):
         return durations
 
     async def write_until_near_lags(self) -> None:
+        metrics = self.leader.host.metrics
         for _ in range(200):
+            batched_before = metrics.counted_batched
             await self.write(1)
-            if self.lag_of(self.near) >= 4:
+            # The slower disk alone can cause such a lag too.
+            if self.lag_of(self.near) >= 4 and metrics.counted_batched > batched_before:
                 return
         raise AssertionError("the slower follower does not get batches")
 
@@ -143,12 +147,31 @@ def test_fault_of_the_preferred_follower_delays_one_write_briefly(fault: str) ->
 
 def test_preferred_follower_that_becomes_slightly_slower_is_replaced() -> None:
     async def scenario(site: FastSite) -> None:
-        # This is still too fast to exhaust the leader's patience.
-        site.set_disk(site.far, 0.0012)
+        site.set_disk(site.far, NEVER_LATE_DISK_SECONDS)
         site.set_disk(site.near, FAST_DISK_SECONDS)
-        assert mean(await site.write(10)) > 0.0012
+        assert count_slow(await site.write(100)) <= 10
+
+    run(scenario)
+
+
+def test_followers_that_are_often_slow_but_never_late_hardly_slow_writes_down() -> None:
+    async def scenario(site: FastSite) -> None:
+        # Relying on either follower all the time would delay about one write in five.
+        site.set_disk(site.far, *[FAST_DISK_SECONDS] * 4, NEVER_LATE_DISK_SECONDS)
+        site.set_disk(site.near, *[FAST_DISK_SECONDS] * 5, NEVER_LATE_DISK_SECONDS)
+        assert count_slow(await site.write(400)) <= 40
+
+    run(scenario)
+
+
+def test_followers_are_compared_again_after_a_second() -> None:
+    async def scenario(site: FastSite) -> None:
+        # The preferred follower stays as fast as it was, so nothing but time ends its preference.
+        site.set_disk(site.near, FAST_DISK_SECONDS)
         await asyncio.sleep(1.1 * PREFERENCE_SECONDS)
-        assert mean(await site.write(20)) < 0.0012
+        site.syncs.clear()
+        await site.write(20)
+        assert site.syncs[site.near] >= 15
 
     with pytest.MonkeyPatch.context() as patch:
         # A write that happens to queue behind another sync must not end the preference instead.
@@ -241,7 +264,8 @@ CHECKS: dict[str, Callable[[], None]] = {
     "batches": test_slower_follower_syncs_once_for_many_writes,
     "last writes": test_last_writes_reach_the_third_disk_soon,
     "slow disk": partial(test_fault_of_the_preferred_follower_delays_one_write_briefly, "slow disk"),
-    "slightly slower": test_preferred_follower_that_becomes_slightly_slower_is_replaced,
+    "compared again": test_followers_are_compared_again_after_a_second,
+    "never late": test_followers_that_are_often_slow_but_never_late_hardly_slow_writes_down,
     "erratic": test_erratic_followers_delay_few_writes,
     "slow disks": test_followers_with_slow_disks_both_get_each_write_at_once,
     "read after write": test_follower_that_gets_batches_serves_a_read_of_the_last_write_at_once,

@@ -119,6 +119,7 @@ class AppendBatcher:
         self._in_flight = None
         if write.timer is not None:
             write.timer.cancel()
+            write.choice.record_write(now - write.sent_at)
         else:
             write.choice.record_race(message.src, now - write.sent_at, now)
 

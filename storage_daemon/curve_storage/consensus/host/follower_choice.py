@@ -1,4 +1,4 @@
-"""Find out which of two followers stores small writes faster. This module performs no I/O.
+"""Find out which of two followers stores small writes faster, and whether to rely on it. This module performs no I/O.
 
 The choice alternates between two states:
 
@@ -6,8 +6,10 @@ The choice alternates between two states:
 - *Preferring*: after a number of races, the follower with more wins is *preferred* for a second. The leader then relies
   on it, and sends to the other one in batches (see `append_batcher`).
 
-A preferred follower that is late once loses its preference, and the next comparison is longer. Times are monotonic
-seconds.
+A race hides the slow syncs of either follower, and relying on one does not. A token bucket, the *budget*, limits that
+cost. Each write adds TOLERATED_SLOWDOWN of the duration of a race to it, and a write to the preferred follower takes
+out the time by which it was slower than a race. The preference ends early if the budget is empty or the follower is
+late, and the comparisons continue until the budget has recovered. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -15,14 +17,17 @@ from __future__ import annotations
 from typing import Final
 
 PATIENCE_SECONDS: Final = 0.003
-"""How long the preferred follower has to acknowledge a write. It is the most that a wrong choice adds to one write.
+"""How long the preferred follower has to acknowledge a write, before the write is sent to the other one too.
 
 A race that takes longer does not count. Slow disks and distant followers therefore always get their writes at once.
 """
 PREFERENCE_SECONDS: Final = 1.0
-RACES: Final = 7
-RACES_AFTER_FAILURE: Final = 31
-"""These many writes go to both followers after the preferred one was late, so an erratic one delays few writes."""
+RACES: Final = 31
+"""The number of races in a comparison: enough for a usable mean duration, and odd so that there is a winner."""
+TOLERATED_SLOWDOWN: Final = 0.05
+_MAX_BUDGET_SECONDS: Final = 0.01
+_MIN_BUDGET_SECONDS: Final = 0.003
+"""The budget that is needed to begin a preference. It pays for one late write."""
 
 
 class FollowerChoice:
@@ -33,9 +38,13 @@ class FollowerChoice:
         self.second = second
         self._preferred = 0
         self._preferred_until = float("-inf")
-        self._races_left = RACES
-        # By how many wins `first` is ahead of `second` in the current comparison.
-        self._lead_of_first = 0
+        self._budget_seconds = _MAX_BUDGET_SECONDS
+        # The mean duration of a race in the last complete comparison.
+        self._mean_race_seconds = 0.0
+        # The current comparison: its races so far, their total duration, and how many of them `first` has won.
+        self._races = 0
+        self._total_race_seconds = 0.0
+        self._wins_of_first = 0
 
     def preferred(self, now: float) -> int:
         """Return the member ID of the preferred follower, or 0 while the two are being compared."""
@@ -48,18 +57,35 @@ class FollowerChoice:
         """Record that `winner` was the first to acknowledge a write, `seconds` after it was sent to both."""
         if seconds > PATIENCE_SECONDS:
             return
-        self._lead_of_first += 1 if winner == self.first else -1
-        self._races_left -= 1
-        if not self._races_left:
-            self._preferred = self.first if self._lead_of_first > 0 else self.second
-            self._preferred_until = now + PREFERENCE_SECONDS
-            self._begin_comparison(RACES)
+        self._update_budget(0.0)
+        self._races += 1
+        self._total_race_seconds += seconds
+        if winner == self.first:
+            self._wins_of_first += 1
+        if self._races == RACES:
+            self._finish_comparison(now)
+
+    def record_write(self, seconds: float) -> None:
+        """Record that a write was acknowledged `seconds` after it was sent to the preferred follower alone."""
+        # Anything longer is a stall of this process, which kept the timer from running and would delay a race too.
+        self._update_budget(min(seconds, PATIENCE_SECONDS) - self._mean_race_seconds)
+        if self._budget_seconds < 0:
+            self._preferred = 0
 
     def record_failure(self) -> None:
         """Record that the preferred follower has not acknowledged a write within PATIENCE_SECONDS."""
+        self._update_budget(PATIENCE_SECONDS)
         self._preferred = 0
-        self._begin_comparison(RACES_AFTER_FAILURE)
 
-    def _begin_comparison(self, races: int) -> None:
-        self._races_left = races
-        self._lead_of_first = 0
+    def _update_budget(self, delay_seconds: float) -> None:
+        """Account for a write that took `delay_seconds` longer than a race. A negative delay is a gain."""
+        budget = self._budget_seconds + TOLERATED_SLOWDOWN * self._mean_race_seconds - delay_seconds
+        self._budget_seconds = min(budget, _MAX_BUDGET_SECONDS)
+
+    def _finish_comparison(self, now: float) -> None:
+        self._mean_race_seconds = self._total_race_seconds / RACES
+        if self._budget_seconds >= _MIN_BUDGET_SECONDS:
+            self._preferred = self.first if 2 * self._wins_of_first > RACES else self.second
+            self._preferred_until = now + PREFERENCE_SECONDS
+        self._races = self._wins_of_first = 0
+        self._total_race_seconds = 0.0
