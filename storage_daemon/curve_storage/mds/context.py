@@ -144,7 +144,10 @@ class MdsContext:
         return sorted(self.tables.members_in.get(pool.id, ()))
 
     def total_usage(self, processes: Iterable[ChunkServerRecord]) -> tuple[int, int]:
-        """Return the (capacity, used) bytes of a disk's processes together."""
+        """Return the (capacity, used) bytes of a disk's processes together.
+
+        Only this tells how full a disk is, because a process that needs more space takes it from the others.
+        """
         usages = [self.disk_usage(each.id) for each in processes]
         return sum(capacity for capacity, _ in usages), sum(used for _, used in usages)
 

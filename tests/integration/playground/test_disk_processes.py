@@ -143,6 +143,18 @@ async def test_replaced_disk_is_rebuilt_and_retired_as_one(own: Playground) -> N
         assert (await cluster.mds.admin.GetStatus(pb.Empty(), timeout=10)).chunkservers == 3
 
 
+async def test_volume_in_one_process_can_use_more_than_an_equal_share(own: Playground) -> None:
+    own.environment["CURVE_COPYSETS_PER_SEGMENT"] = "1"
+    # One segment is in one process of each disk, and is larger than half of the disk.
+    options = PlaygroundOptions(
+        processes_per_disk=2, disk_size=GiB * 3 // 2, log_size=64 * MiB, sparse=True, volumehost=False
+    )
+    await own.up(options, timeout=UP_TIMEOUT)
+    async with loaded(own, "/large") as (_cluster, volume, _checker), asyncio.timeout(90):
+        for offset in range(CHUNK_SIZE - 4096, GiB, CHUNK_SIZE):
+            await volume.write(offset, b"x" * 4096)
+
+
 async def test_processes_can_be_added_to_a_disk_with_data_but_not_removed(own: Playground) -> None:
     await start(own, processes=1)
     layout = own.layout()

@@ -7,15 +7,18 @@ from dataclasses import replace
 
 import pytest
 
+from curve_storage.block.chunkserver.disk.share import divide
 from curve_storage.clock import ManualClock
-from curve_storage.errors import FailedPrecondition, Unauthenticated
+from curve_storage.errors import FailedPrecondition, FullCopyRequired, Unauthenticated
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.placement import describe_placement
+from curve_storage.mds.snapshots import admission
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import GiB
 from tests.unit.mds.conftest import Disk, MiniCluster
+from tests.unit.mds.test_attachment import allocate_in_turns, start_with_default_placement
 
 PROCESSES = 4
 
@@ -128,6 +131,61 @@ async def test_disk_is_not_retired_while_a_further_process_has_replicas(divided:
     assert await divided.term.admin_states.retire_drained() == []
     with pytest.raises(FailedPrecondition, match="chunkserver 1 still holds"):
         await divided.term.admin_states.set_state(1, RETIRED)
+
+
+@pytest.mark.parametrize(("capacity", "fits"), [(96, True), (48, False)])
+async def test_replicas_larger_than_a_share_move_to_a_disk_with_room(
+    cluster: MiniCluster, capacity: int, fits: bool
+) -> None:
+    await start_with_default_placement(cluster, 100 * GiB)
+    await allocate_in_turns(cluster, ["/a"], 75)
+    tables = cluster.term.context.tables
+    await cluster.add_disks(1, capacity=capacity * GiB // PROCESSES)
+    for number in range(2, PROCESSES + 1):
+        await cluster.add_process(cluster.disks[3], number)
+    await cluster.term.admin_states.set_state(1, PENDING)
+    for _ in range(40):
+        for each in cluster.disks:
+            each.used = tables.allocated_on(each.id)
+        # The process with the most data has taken space from the others.
+        processes = cluster.disks[3:]
+        for each, share in zip(processes, divide(capacity * GiB, [each.used for each in processes]), strict=True):
+            each.capacity = share
+        await cluster.drive(1)
+    assert sum(tables.allocated_on(each.id) for each in processes) == (75 if fits else 25) * GiB
+
+
+async def fill_first_processes(cluster: MiniCluster, fraction: float) -> None:
+    """Put data into the first process of each disk, which takes the space from the others."""
+    total = PROCESSES * 100 * GiB
+    used = [int(total * fraction), 0, 0, 0]
+    shares = divide(total, used)
+    for each in cluster.disks:
+        each.used = used[each.process - 1]
+        each.capacity = shares[each.process - 1]
+    await cluster.beats(2)
+
+
+@pytest.mark.parametrize(("fraction", "is_purged"), [(0.9, False), (0.99, True)])
+async def test_trash_is_purged_early_only_if_the_whole_disk_is_nearly_full(
+    divided: MiniCluster, fraction: float, is_purged: bool
+) -> None:
+    await fill_first_processes(divided, fraction)
+    assert divided.term.purger._is_about_to_be_full(1) == is_purged
+
+
+async def test_clone_is_not_refused_for_one_process_of_a_disk_with_room(divided: MiniCluster) -> None:
+    await add_disks(divided, "a")
+    await divided.drive()
+    await allocate_in_turns(divided, ["/a"], 8)
+    context = divided.term.context
+    source = divided.term.namespace.find_volume("/a", 0)
+    needed = admission.bytes_by_disk(context.tables, context.tables.segments_of(source.id))
+    await fill_first_processes(divided, 0.97)
+    admission.check_disks(context, divided.term.pools, source, needed, [], "/clone")
+    await fill_first_processes(divided, 0.999)
+    with pytest.raises(FullCopyRequired):
+        admission.check_disks(context, divided.term.pools, source, needed, [], "/clone")
 
 
 async def test_process_that_joins_a_draining_disk_is_draining_too(divided: MiniCluster) -> None:

@@ -28,7 +28,7 @@ from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.disk.open_limit import open_file_limit, process_limits
-from curve_storage.block.chunkserver.disk.pool_size import PoolSize
+from curve_storage.block.chunkserver.disk.share import Share
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
@@ -67,7 +67,7 @@ class ChunkServer:
         clock: Clock | None = None,
         on_failed: Callable[[CurveError], None] | None = None,
         process: DiskProcess | None = None,
-        share: PoolSize | None = None,
+        share: Share | None = None,
     ) -> None:
         self.config = config
         self._share = share

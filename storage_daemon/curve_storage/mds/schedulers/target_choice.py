@@ -137,10 +137,12 @@ class _TargetSearch:
         size = self._lowest_size
         if node.capacity is None or view.has_free_space(node.id, size, replicas=1):
             return False
+        disk = view.on_same_disk(node.id)
         if self._group.chunks:
             # The disk's chunks are assumed to be as full as those of this copyset.
-            other_replicas = size * node.chunks // self._group.chunks + size * view.copying.get(node.id, 0)
+            copying = sum(view.copying.get(each.id, 0) for each in disk)
+            other_replicas = size * sum(each.chunks for each in disk) // self._group.chunks + size * copying
         else:
             # Each of its replicas is assumed to be as large as this one.
-            other_replicas = size * view.load[node.id]
-        return node.capacity < other_replicas + size
+            other_replicas = size * sum(view.load[each.id] for each in disk)
+        return sum(each.capacity or 0 for each in disk) < other_replicas + size

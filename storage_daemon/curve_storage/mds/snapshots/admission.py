@@ -29,11 +29,11 @@ def check_chain(tables: Tables, source: EntryRecord, where: str) -> None:
 
 
 def bytes_by_disk(tables: Tables, segments: VolumeSegments) -> Counter[int]:
-    """Return the bytes that these segments take on each chunkserver when they are completely written."""
+    """Return the bytes that these segments take on each disk when they are completely written."""
     sizes = Counter[int]()
     for key, chunks in segments.count_chunks().items():
         for member in tables.copysets[key].members if key in tables.copysets else ():
-            sizes[member] += chunks * CHUNK_SIZE
+            sizes[tables.disk_of(member)] += chunks * CHUNK_SIZE
     return sizes
 
 
@@ -48,7 +48,7 @@ def check_disks(
     """Raise FullCopyRequired if one of the source's disks cannot hold its part of a clone.
 
     Args:
-        needed: The bytes that the clone would take on each chunkserver if it overwrote all segments that it shares.
+        needed: The bytes that the clone would take on each disk if it overwrote all segments that it shares.
         admitted: The same for other clones that have been admitted, but have no segments yet.
     """
     tables = context.tables
@@ -56,8 +56,9 @@ def check_disks(
     replaces_source = source.parent == TRASH_ID and not tables.has_live_clones(source.id)
     for disk, size in sorted(needed.items()):
         # A full copy could not avoid a disk that is in every copyset.
-        # `members_in` counts the pool's copysets on each disk.
-        if tables.members_in[pool][disk] == len(tables.pool_copysets[pool]):
+        # `members_in` counts the pool's copysets on each chunkserver.
+        copysets = sum(tables.members_in[pool][each.id] for each in tables.processes_of(disk))
+        if copysets == len(tables.pool_copysets[pool]):
             continue
         reserved = sum(each[disk] for each in admitted)
         room = max(0, _room_on(context, disk, replaces_source=replaces_source) - reserved)
@@ -70,9 +71,10 @@ def _room_on(context: MdsContext, disk: int, *, replaces_source: bool) -> int:
     """Return the bytes that a clone may take on a disk. `replaces_source` is for the only clone of a deleted volume."""
     # The multiple of its capacity that a disk may promise to volumes.
     factor = context.config.over_provisioning
-    capacity, used = context.disk_usage(disk)
+    processes = context.tables.processes_of(disk)
+    capacity, used = context.total_usage(processes)
     # Other volumes may still write all that they have allocated.
-    unallocated = int(capacity * factor) - context.tables.allocated_on(disk)
+    unallocated = int(capacity * factor) - sum(context.tables.allocated_on(each.id) for each in processes)
     if replaces_source:
         # The clone takes over data that is on the disk already, which must not count against it as used space.
         return unallocated

@@ -37,6 +37,7 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
     state = monitor.servers.get(chunkserver)
     beat = state.beat if state is not None else ServerReport()
     disk = beat.disk
+    processes = tables.processes_of(chunkserver)
     return ChunkServerView(
         id=chunkserver,
         zone=record.zone,
@@ -58,6 +59,7 @@ def build_chunkserver_view(tables: Tables, monitor: ClusterMonitor, chunkserver:
         per_copyset=beat.used // len(state.replicas) if state is not None and state.replicas else 0,
         chunks=tables.chunks_on.get(chunkserver, 0),
         failed=disk is DiskState.ERROR,
+        processes=tuple(each.id for each in processes) if len(processes) > 1 else (),
     )
 
 

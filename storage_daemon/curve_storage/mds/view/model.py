@@ -78,6 +78,7 @@ class ChunkServerView:
         per_copyset: The average size of its replicas in bytes.
         failed: It is draining because its disk has failed.
         chunks: The number of chunks allocated in its copysets, whether written or not.
+        processes: The IDs of all chunkservers on its disk, if there are several. Each can use the others' free space.
     """
 
     id: int
@@ -94,6 +95,7 @@ class ChunkServerView:
     per_copyset: int = 0
     failed: bool = False
     chunks: int = 0
+    processes: tuple[int, ...] = ()
 
     @property
     def takes_replicas(self) -> bool:
@@ -332,10 +334,17 @@ class ClusterView:
                 found.add(node, self.stored(node.id), self.load[node.id])
         return found
 
+    def on_same_disk(self, chunkserver_id: int) -> list[ChunkServerView]:
+        """Return a chunkserver and the other processes of its disk."""
+        return [self.nodes[each] for each in self.nodes[chunkserver_id].processes or (chunkserver_id,)]
+
     def has_free_space(self, chunkserver_id: int, size: int, replicas: int) -> bool:
-        """Return whether `replicas` more replicas of `size` bytes fit, in addition to those being copied there."""
-        free = self.nodes[chunkserver_id].free
-        return free is None or free >= size * (replicas + self.copying.get(chunkserver_id, 0))
+        """Return whether `replicas` more replicas of `size` bytes fit on the disk, besides those being copied there."""
+        if self.nodes[chunkserver_id].free is None:
+            return True
+        disk = self.on_same_disk(chunkserver_id)
+        copying = sum(self.copying.get(each.id, 0) for each in disk)
+        return sum(each.free or 0 for each in disk) >= size * (replicas + copying)
 
 
 class ReplicaTargets:

@@ -91,8 +91,8 @@ class TrashPurger:
         state = context.monitor.servers.get(disk)
         if state is None or context.monitor.online(disk, context.clock.monotonic()) is not OnlineState.ONLINE:
             return False
-        max_used_bytes = state.beat.capacity * (1 - trash.MIN_FREE_FRACTION)
-        return state.beat.disk is DiskState.FULL or state.beat.used > max_used_bytes
+        capacity, used = context.total_usage(context.tables.processes_of(disk))
+        return state.beat.disk is DiskState.FULL or used > capacity * (1 - trash.MIN_FREE_FRACTION)
 
     def _is_available(self, key: CopysetKey) -> bool:
         context = self._context

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.share import Share, divide
 from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import combine_credentials, combine_metrics
 from curve_storage.block.chunkserver.processes.supervisor import directory_of
@@ -29,11 +31,11 @@ def disk(data: Path, size: str | int, processes: int, **more: object) -> ChunkSe
     return parse(ChunkServerConfig, settings, where="test")
 
 
-def assign(config: ChunkServerConfig) -> list[pool_size.PoolSize]:
+def assign(config: ChunkServerConfig) -> list[Share]:
     return shares.assign(config, [directory_of(config.data, n) for n in range(1, config.processes + 1)])
 
 
-def preallocate(config: ChunkServerConfig, sizes: Sequence[pool_size.PoolSize | None]) -> list[ChunkPool]:
+def preallocate(config: ChunkServerConfig, sizes: Sequence[Share | None]) -> list[ChunkPool]:
     pools = []
     for number, share in enumerate(sizes, start=1):
         data = directory_of(config.data, number)
@@ -54,7 +56,7 @@ def preallocate(config: ChunkServerConfig, sizes: Sequence[pool_size.PoolSize | 
     ],
 )
 def test_shares_are_equal_unless_a_process_stores_too_much(used: list[int], expected: list[int]) -> None:
-    assert shares.divide(400, used) == expected
+    assert divide(400, used) == expected
 
 
 def test_added_processes_take_free_files_from_the_first_and_leave_its_chunks(tmp_path: Path) -> None:
@@ -67,6 +69,64 @@ def test_added_processes_take_free_files_from_the_first_and_leave_its_chunks(tmp
     pools = preallocate(config, assign(config))
     assert [each.status().total for each in pools] == [26, 4, 5, 5]
     assert len(list(copyset.iterdir())) == 24
+
+
+def rebalance(pools: Sequence[ChunkPool]) -> None:
+    """Run the housekeeping and the worker of each process, until all have seen the counts of the others."""
+    for pool in (*pools, *pools):
+        pool.set_layer_bytes(0)
+        while pool.step():
+            pass
+
+
+def test_one_process_can_fill_the_disk_and_gives_the_space_back(tmp_path: Path) -> None:
+    config = disk(tmp_path, 80 * FILE_SIZE, 4)
+    pools = preallocate(config, assign(config))
+    chunks: list[Path] = []
+    while pools[0].accepts_new_chunk():
+        chunks.append(tmp_path / f"chunk_{len(chunks)}")
+        pools[0].take(chunks[-1])
+        rebalance(pools)
+        assert sum(each.status().total for each in pools) == 80
+    assert len(chunks) > 45
+    assert pools[0].nominal_size == 20
+    for chunk in chunks:
+        pools[0].recycle(chunk)
+    for _ in range(2):
+        rebalance(pools)
+    assert [each.status().total for each in pools] == [20, 20, 20, 20]
+
+
+def test_share_follows_the_use_of_a_forked_process(tmp_path: Path) -> None:
+    first, second = assign(disk(tmp_path, 80 * FILE_SIZE, 2))
+    if (pid := os.fork()) == 0:
+        first.report_used(60)
+        os._exit(0)
+    os.waitpid(pid, 0)
+    assert second.files == 15
+
+
+def shared_disk(data: Path, processes: int) -> ChunkServerConfig:
+    """Return a disk of 44 chunk files, less 4 for each further log, on a file system that others use too."""
+    (data / "pool").mkdir(exist_ok=True)
+    pool_size.store(data / "pool", pool_size.PoolSize("50%", 44, is_shared=True, disk_bytes=1 << 60))
+    return disk(data, "50%", processes)
+
+
+def test_added_processes_keep_the_capacity_of_a_crowded_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    preallocate(shared_disk(tmp_path, 1), [None])
+    monkeypatch.setattr(pool_size, "spare_bytes", lambda _root: -1)
+    config = shared_disk(tmp_path, 2)
+    assert [each.status().total for each in preallocate(config, assign(config))] == [20, 20]
+
+
+def test_processes_of_a_new_disk_divide_what_others_have_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool_size, "spare_bytes", lambda _root: (30 - len(list(tmp_path.rglob("0*")))) * FILE_SIZE)
+    config = shared_disk(tmp_path, 2)
+    for _start in range(2):
+        pools = preallocate(config, assign(config))
+        rebalance(pools)
+        assert [each.status().total for each in pools] == [15, 15]
 
 
 def test_layers_of_snapshots_count_as_used_space(tmp_path: Path) -> None:
@@ -100,6 +160,7 @@ def metrics_page(operation: str, value: float) -> bytes:
     Histogram("curve_sync_seconds", "Syncs", registry=registry).observe(value)
     for name in ("curve_chunks", "curve_format_ratio", "curve_longest_lag_seconds"):
         Gauge(name, "A gauge", registry=registry).set(value)
+    Gauge("curve_scrub_last_completed_timestamp_seconds", "A time", registry=registry).set(value)
     Gauge("curve_build_info", "Always 1", registry=registry).set(1)
     return generate_latest(registry)
 
@@ -117,6 +178,7 @@ def test_metrics_describe_the_disk_as_a_single_process_would() -> None:
         ("curve_chunks",): 9,
         ("curve_format_ratio",): 3,
         ("curve_longest_lag_seconds",): 6,
+        ("curve_scrub_last_completed_timestamp_seconds",): 1,
         ("curve_build_info",): 1,
     }
     assert expected.items() <= values.items()

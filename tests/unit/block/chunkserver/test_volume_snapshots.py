@@ -299,7 +299,7 @@ async def test_flattening_leaves_a_tenth_of_the_pool_to_clients(port: Port, monk
     await port.status(6, MessageType.FLATTEN)
     pool = port.node.disk.pool
     for free_files, flattened in ((10, False), (11, True)):
-        monkeypatch.setattr(type(pool), "size", 100)
+        monkeypatch.setattr(type(pool), "nominal_size", 100)
         monkeypatch.setattr(type(pool), "available", free_files)
         await port.compact()
         assert (await port.status(6)).dependent_chunks == (0 if flattened else 1)

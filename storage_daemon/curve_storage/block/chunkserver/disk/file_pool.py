@@ -33,6 +33,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZ
 from curve_storage.block.chunkserver.disk.free_files import STAGE_BATCH, FreeFiles, blank_head
 from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
+from curve_storage.block.chunkserver.disk.share import Share
 from curve_storage.errors import ConfigError, CurveError, Internal, NoSpace
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.telemetry import logs
@@ -95,7 +96,7 @@ class ChunkPool:
         on_failed: Callable[[CurveError], None],
         *,
         log_size: int = 0,
-        share: pool_size.PoolSize | None = None,
+        share: Share | None = None,
     ):
         self._share = share
         self._config = config
@@ -136,9 +137,9 @@ class ChunkPool:
         return size // FILE_SIZE
 
     @property
-    def size(self) -> int:
-        """The number of chunk files that the pool may have, including those given up for writes after snapshots."""
-        return self._size
+    def nominal_size(self) -> int:
+        """The files that the pool may have, including those given up for layers, but not those of other processes."""
+        return self._size if self._share is None else min(self._size, self._share.equal_part)
 
     @property
     def _target(self) -> int:
@@ -162,9 +163,9 @@ class ChunkPool:
         self._total = used + self._files.free_count + self._files.dirty_count
         self._space.scan()
         if self._share is not None:
-            self._provisional = self._share
+            self._provisional = self._share.disk.planned
             self._size = self._share.files
-            self._space.is_shared = self._share.is_shared
+            self._space.is_shared = self._provisional.is_shared
         elif isinstance(self._config.size, str):
             self._resolve_percentage(self._config.size)
 
@@ -348,20 +349,24 @@ class ChunkPool:
     def set_layer_bytes(self, size: int) -> None:
         """Resize the pool of chunk files to leave `size` bytes to layers, the sparse files for writes after snapshots.
 
-        Call this regularly. May raise DiskFailed.
+        Call this regularly, because it also updates the process's share of the disk. May raise DiskFailed.
         """
-        before = self.layer_share
+        before = self._target
+        if self._share is not None:
+            self._share.report_used(self.used + size // FILE_SIZE)
+            self._size = self._share.files
         # The target never falls below one file.
         self.layer_share = min(size // FILE_SIZE, self._size - 1)
         self._layer_credit = 0
-        # Layers have freed space, so preallocation can resume at once.
-        if self.layer_share < before:
+        # Layers or other processes have freed space, so preallocation can resume at once.
+        if self._target > before:
             self._retry_at = 0.0
             self._wake.set()
         try:
-            # Delete free files above the target, but only as many as layers account for, and few at a time because this
-            # blocks the event loop. Any other surplus disappears when files are recycled.
-            for _ in range(min(self._total - self._target, self.layer_share, _MAX_SHRINK_BATCH)):
+            # Delete free files above the target, but only as many as layers or other processes need, and few at a time
+            # because this blocks the event loop. Any other surplus disappears when files are recycled.
+            needed = self.layer_share if self._share is None else self._total
+            for _ in range(min(self._total - self._target, needed, _MAX_SHRINK_BATCH)):
                 self.delete_free_file()
         except OSError as error:
             raise disk_failed(error, self._root) from error
@@ -493,6 +498,8 @@ class ChunkPool:
                     break
                 self._space.check_margin()
                 created.append(self._files.allocate(sync=True))
+                if self._share is not None:
+                    self._share.report_existing(total + len(created) + self.layer_share)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -518,10 +525,17 @@ class ChunkPool:
             return False
         if self._space.preallocatable_bytes() >= FILE_SIZE:
             return False
-        self._size = files + self.layer_share
+        if self._share is None:
+            self._size = disk_files = files + self.layer_share
+        else:
+            has_shrunk = self._share.disk.settle()
+            disk_files = self._share.disk.total
+            self._size = max(self._share.files, self.layer_share + 1)
+            if not has_shrunk:
+                return files >= self._target
         _log.warning(
             "there are fewer chunk files than planned, so that enough of the shared file system stays free",
-            size=format_size(self._size * FILE_SIZE),
+            size=format_size(disk_files * FILE_SIZE),
             planned=format_size(self._provisional.files * FILE_SIZE),
             hint="For more chunk files, free space and change the percentage in chunk_files.size",
         )
@@ -529,7 +543,7 @@ class ChunkPool:
 
     def _store_size(self) -> None:
         """Save a newly calculated size, which is final now that preallocation has finished."""
-        # A share is calculated at every start, from the stored size of the whole disk.
+        # The supervisor stores the size of a disk that has several processes.
         if self._provisional is not None and self._share is None:
             pool_size.store(self._root, replace(self._provisional, files=self._size))
         self._provisional = None

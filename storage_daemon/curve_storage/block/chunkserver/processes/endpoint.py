@@ -124,4 +124,7 @@ def combine_metrics(bodies: Sequence[bytes]) -> Response:
 def _combine_values(name: str, values: Sequence[float]) -> float:
     if name.endswith("_ratio"):
         return statistics.fmean(values)
+    # A task, such as a scrub, is complete for the disk when it is for all processes.
+    if name.endswith("_completed_timestamp_seconds"):
+        return min(values)
     return max(values) if name.endswith(_NOT_ADDED) else sum(values)

@@ -1,8 +1,6 @@
-"""Divide a disk's chunk files among its processes, before they start.
+"""Count a disk's chunk files before its processes start, and give each its first share (see `disk.share`).
 
-`chunk_files.size` is the size of the whole disk, and a process's *share* is the number of chunk files that it may have.
-Shares are equal, unless a process stores too much for that, as the first one does after the number of processes was
-increased. It then gets a larger share. The MDS moves replicas to the others, so the next start evens them out.
+`chunk_files.size` is the size of the whole disk.
 """
 
 from __future__ import annotations
@@ -20,6 +18,7 @@ from curve_storage.block.chunkserver.disk.free_files import FreeFiles
 from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.pool_size import PoolSize
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
+from curve_storage.block.chunkserver.disk.share import DiskFiles, Share
 from curve_storage.errors import ConfigError
 from curve_storage.units import format_size
 
@@ -33,21 +32,7 @@ class _Holdings(NamedTuple):
     free: FreeFiles
 
 
-def divide(total: int, used: Sequence[int]) -> list[int]:
-    """Return each process's share of `total` chunk files, given how many it uses.
-
-    Each keeps what it uses, and gets at least half of an equal part of the free files.
-    """
-    least_free = max(0, total - sum(used)) // (2 * len(used))
-    shares = [0] * len(used)
-    fullest_first = sorted(range(len(used)), key=lambda index: -used[index])
-    for done, index in enumerate(fullest_first):
-        equal = (total - sum(shares)) // (len(used) - done)
-        shares[index] = max(equal, used[index] + least_free, pool_size.MIN_FILES)
-    return shares
-
-
-def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[PoolSize]:
+def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share]:
     """Return the share of the process in each data directory, and delete the free chunk files that exceed it.
 
     The directories must be locked.
@@ -57,7 +42,8 @@ def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[PoolS
         OSError: The disk cannot be read or changed.
     """
     holdings = [_find_holdings(each, sparse=config.chunk_files.sparse) for each in directories]
-    disk = _size_of_disk(config, files=sum(each.used + _count_free(each.free) for each in holdings))
+    existing = [each.used + _count_free(each.free) for each in holdings]
+    disk = _size_of_disk(config, files=sum(existing))
     if disk.files < pool_size.MIN_FILES * config.processes:
         raise ConfigError(
             f"cannot divide the disk among {config.processes} processes: it has only "
@@ -65,11 +51,13 @@ def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[PoolS
             where=str(config.data),
             todo="Increase chunk_files.size, or reduce log.max_size, which each process needs",
         )
-    shares = divide(disk.files, [each.used for each in holdings])
+    files = DiskFiles(disk, [each.used for each in holdings], existing)
+    shares = [Share(files, index) for index in range(len(holdings))]
     for each, share in zip(holdings, shares, strict=True):
-        for _ in range(each.used + _count_free(each.free) - share):
+        for _ in range(existing[share.index] - share.files):
             each.free.delete_one()
-    return [replace(disk, files=share) for share in shares]
+        share.report_existing(each.used + _count_free(each.free))
+    return shares
 
 
 def _count_free(files: FreeFiles) -> int:

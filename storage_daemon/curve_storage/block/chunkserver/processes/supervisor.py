@@ -21,7 +21,7 @@ import structlog
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.block.chunkserver.disk.open_limit import open_file_limit, process_limits
-from curve_storage.block.chunkserver.disk.pool_size import PoolSize
+from curve_storage.block.chunkserver.disk.share import Share
 from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import LOOPBACK, DiskEndpoint
 from curve_storage.clock import SystemClock
@@ -75,7 +75,7 @@ def run(config: ChunkServerConfig) -> int:
         return asyncio.run(_supervise(config, numbers, http_ports))
 
 
-def _prepare_disk(config: ChunkServerConfig) -> list[PoolSize]:
+def _prepare_disk(config: ChunkServerConfig) -> list[Share]:
     """Create the data directory of each process, and return its share of the chunk files."""
     directories = [directory_of(config.data, number) for number in range(1, config.processes + 1)]
     try:

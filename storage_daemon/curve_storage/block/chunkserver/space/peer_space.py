@@ -188,7 +188,7 @@ class SpaceNotices:
         # Only a chunk file that does not exist yet takes a file from the pool.
         if is_layer(file) or copyset.chunks.exists(file):
             return
-        spare = self._pool.size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0
+        spare = self._pool.nominal_size // _FLATTENING_SPARES_ONE_IN if copyset.layers.is_flattening(file) else 0
         # The size of a peer's pool is unknown, so the local `spare` is applied to the peers too.
         spare_on_peers = min(spare, _MAX_SPARED_ON_PEERS)
         if not self._pool.accepts_new_chunk(1 + spare) or self.peer_capacity(copyset) <= spare_on_peers:

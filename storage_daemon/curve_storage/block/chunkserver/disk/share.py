@@ -1,0 +1,93 @@
+"""Keep dividing a disk's chunk files among its processes while they run.
+
+A process's *share* is the number of chunk files that it may have. Shares are equal, unless a process stores too much
+for that. Its share then grows with its data, and the others delete free files. A process therefore runs out of chunk
+files only when the whole disk does, however unevenly the replicas are distributed.
+
+The processes exchange their counts through shared memory, without a lock. A count that is slightly out of date only
+delays the change of a share.
+"""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from curve_storage.block.chunkserver.disk.pool_size import MIN_FILES, PoolSize
+
+_COUNTER_BYTES = 8
+
+
+def divide(total: int, used: Sequence[int]) -> list[int]:
+    """Return each process's share of `total` chunk files, given how many it uses.
+
+    Each keeps what it uses, and gets at least half of an equal part of the free files.
+    """
+    least_free = max(0, total - sum(used)) // (2 * len(used))
+    shares = [0] * len(used)
+    fullest_first = sorted(range(len(used)), key=lambda index: -used[index])
+    for done, index in enumerate(fullest_first):
+        equal = (total - sum(shares)) // (len(used) - done)
+        shares[index] = max(equal, used[index] + least_free, MIN_FILES)
+    return shares
+
+
+def _shared_counters(values: Sequence[int]) -> memoryview:
+    counters = memoryview(mmap.mmap(-1, _COUNTER_BYTES * len(values))).cast("q")
+    for index, value in enumerate(values):
+        counters[index] = value
+    return counters
+
+
+class DiskFiles:
+    """The numbers of chunk files of a disk's processes. Create it before they are forked.
+
+    Attributes:
+        planned: The size that the configuration gives the whole disk.
+        used: The files that each process uses. Here and in `existing`, the space of layers counts as files.
+        existing: The files that each process has, used or free. It is kept current only while they preallocate.
+    """
+
+    def __init__(self, planned: PoolSize, used: Sequence[int], existing: Sequence[int]) -> None:
+        self.planned = planned
+        self.used = _shared_counters(used)
+        self.existing = _shared_counters(existing)
+        self._at_start = sum(existing)
+        self._settled = _shared_counters([0])
+
+    @property
+    def total(self) -> int:
+        return self._settled[0] or self.planned.files
+
+    def settle(self) -> bool:
+        """Limit the disk to the files that exist, unless that has been done before. Return whether it has shrunk.
+
+        It keeps as many as it had at the start, because the MDS has promised them to volumes.
+        """
+        if self._settled[0]:
+            return False
+        self._settled[0] = min(self.planned.files, max(self._at_start, sum(self.existing)))
+        return self.total < self.planned.files
+
+
+@dataclass(frozen=True)
+class Share:
+    """The share of the process with this `index`, from 0."""
+
+    disk: DiskFiles
+    index: int
+
+    @property
+    def files(self) -> int:
+        return divide(self.disk.total, self.disk.used.tolist())[self.index]
+
+    @property
+    def equal_part(self) -> int:
+        return self.disk.total // len(self.disk.used)
+
+    def report_used(self, files: int) -> None:
+        self.disk.used[self.index] = files
+
+    def report_existing(self, files: int) -> None:
+        self.disk.existing[self.index] = files
