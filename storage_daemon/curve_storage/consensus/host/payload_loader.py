@@ -45,6 +45,8 @@ class PayloadLoader:
         self._queues: dict[Group, dict[int, deque[Message]]] = {}
         """The waiting appends of each group, by destination. The first of each queue is being loaded."""
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_LOADS)
+        self._reading_log = asyncio.Lock()
+        """The thread that reads the WAL also recycles its segments, which must not wait for the reads of all groups."""
 
     def hold_back(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the Raft messages that must wait until placeholders have been loaded, and return those to send now."""
@@ -172,17 +174,19 @@ class PayloadLoader:
         self, group: Group, term: int, *, first: int, last: int, max_bytes: int = _UNLIMITED
     ) -> list[LogEntry] | None:
         """Read entries from the WAL in a thread. Return None if they have been removed, or raise Corruption."""
-        # A new leader may have truncated the entries, or a checkpoint may have discarded them as applied.
-        while self._leads(group, term) and first > group.log.base_index:
-            positions = group.log.positions(first, last)
-            try:
-                entries: list[LogEntry] = await self._host.in_background(group.log.reader(first, last, max_bytes))
-                return entries
-            except Corruption:
-                # If the entries were relocated during the read, their old segment may have been reused.
-                is_present = self._leads(group, term) and first > group.log.base_index
-                if is_present and group.log.positions(first, last) == positions:
-                    raise
+        async with self._reading_log:
+            # A new leader may have truncated the entries, or a checkpoint may have discarded them as applied.
+            while self._leads(group, term) and first > group.log.base_index:
+                positions = group.log.positions(first, last)
+                read = group.log.reader(first, last, max_bytes)
+                try:
+                    entries: list[LogEntry] = await self._host.in_background(read)
+                    return entries
+                except Corruption:
+                    # If the entries were relocated during the read, their old segment may have been reused.
+                    is_present = self._leads(group, term) and first > group.log.base_index
+                    if is_present and group.log.positions(first, last) == positions:
+                        raise
         return None
 
 
@@ -192,4 +196,8 @@ def _has_placeholders(message: Message) -> bool:
 
 def _is_queued(append: Message, queue: deque[Message]) -> bool:
     """Return whether the queue already has this append. Raft repeats a probing append with every heartbeat."""
-    return any(each.term == append.term and each.index == append.index for each in queue)
+    # An empty append announces the commit index. It does not replace the one with the entries that follow.
+    return any(
+        each.term == append.term and each.index == append.index and (each.entries or not append.entries)
+        for each in queue
+    )
