@@ -15,6 +15,7 @@ from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission,
 from curve_storage.block.chunkserver.disk import chunk_file, writeback
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.record import STATE, TRUNCATE, segment_of
@@ -171,6 +172,11 @@ def lagging_followers_block_the_loop(patch: pytest.MonkeyPatch) -> None:
 @mutation("Entries create files without waiting for descriptors and staged files", OPEN_FILES, "burst")
 def entries_do_not_wait_for_the_file_supply(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FileSupply, "can_create", lambda *_: True)
+
+
+@mutation("A copyset that applies no entries takes no checkpoint after a repair", OPEN_FILES, "repairs")
+def repairs_get_no_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftHost, "request_checkpoint", lambda *_: None)
 
 
 @mutation("A leader whose disk does not open a chunk file keeps its leadership", OPEN_FILES, "hang")

@@ -119,6 +119,34 @@ def test_no_event_loop_syncs_when_a_burst_of_writes_creates_more_files_than_may_
     assert not waits.found
 
 
+def test_files_that_only_repairs_have_changed_get_a_checkpoint_and_do_not_delay_reads() -> None:
+    """No log entry asks for that checkpoint. Without it, the files would keep their descriptors for ever."""
+    count = 24
+
+    async def scenario(admin: Administrator) -> None:
+        world = admin.world
+        await admin.call(admin.mds.namespace.CreateVolume, pb.CreateVolumeRequest(path="/v", size=GiB))
+        device = await admin.open("/v")
+        for chunk in range(count):
+            await device.write(chunk * CHUNK_SIZE, b"a" * BLOCK_SIZE)
+        leader_id = world.term().context.monitor.leaders[1, 1].leader
+        leader = next(machine for machine in world.chunkservers if machine.host.member_id == leader_id)
+        (copyset,) = leader.server.copysets.by_group.values()
+        await admin.until("a checkpoint", lambda: copyset.durable_index() == copyset.applied)
+        for name, file in leader.disk.files(leader.disk.root):
+            if "/copysets/" in f"/{name}" and "/chunk_" in name:
+                file.flip(DATA_START, 0)
+        started = world.scheduler.time
+        for chunk in [*range(count), *range(count)]:
+            assert bytes(await device.read(chunk * CHUNK_SIZE, BLOCK_SIZE)) == b"a" * BLOCK_SIZE
+        assert copyset.fetches >= count and world.scheduler.time - started < 10
+        await admin.until("the repairs to be durable", lambda: not copyset.chunks.has_dirty)
+
+    with pytest.MonkeyPatch.context() as patch:
+        keep_few_files_open(patch)
+        run_scenario(scenario, copysets=1)
+
+
 def test_another_member_takes_over_from_a_leader_that_cannot_open_files() -> None:
     with pytest.MonkeyPatch.context() as patch:
         keep_few_files_open(patch)
@@ -181,5 +209,6 @@ CHECKS = {
     "loop": test_no_replica_opens_a_chunk_file_on_its_event_loop,
     "lagging": test_no_event_loop_waits_for_the_disk_to_repair_a_block_or_to_serve_a_lagging_follower,
     "burst": test_no_event_loop_syncs_when_a_burst_of_writes_creates_more_files_than_may_be_open,
+    "repairs": test_files_that_only_repairs_have_changed_get_a_checkpoint_and_do_not_delay_reads,
     "hang": test_another_member_takes_over_from_a_leader_that_cannot_open_files,
 }

@@ -126,6 +126,7 @@ class ChunkServer:
         host = daemon.create_host(self.disk.failed)
         host.disk_watchdog.longest_read_seconds = self._context.threads.longest_read_seconds
         self._context.on_slow_open = partial(pass_leadership_on, host)
+        self._context.request_checkpoint = host.request_checkpoint
         self.statistics = IoStatistics()
         self.repairer = self._context.peers = Repairer(
             host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)

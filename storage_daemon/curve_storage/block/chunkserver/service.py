@@ -249,6 +249,12 @@ class ChunkService:
                 raise Corruption(
                     f"cannot supply data for a repair: blocks {bad[:8]} are bad on this replica too", where=where
                 )
+            if meta.durable and meta.chunk in copyset.chunks.fetched:
+                raise Unavailable(
+                    "cannot confirm that the blocks are durable: the chunk is being repaired on this replica",
+                    where=where,
+                    todo="Retry in a moment",
+                )
             # Do not await from here on: a write in between would make the checksums differ from the data.
             if data is not None:
                 request.reply(chunk.entries(first, count), data)

@@ -5,8 +5,9 @@ share the WAL, so a single group without a recent checkpoint can keep it full. T
 wait. Entries that even a checkpoint cannot release are left to the `Relocator`: those that are uncommitted, or are kept
 for a member that is receiving a snapshot. It rewrites them at the end of the WAL, which frees their old segments.
 
-A group's `applied_bytes` is what it has applied since its last checkpoint. It cannot be checkpointed while its `raft`
-is None, which means that the replica is damaged, or while it is `installing` a snapshot that replaces its state.
+A group's `applied_bytes` is what it has applied since its last checkpoint, and at least 1 if it needs a checkpoint for
+another reason. It cannot be checkpointed while its `raft` is None, which means that the replica is damaged, or while it
+is `installing` a snapshot that replaces its state.
 
 A checkpoint is *slow* if the state machine's `CheckpointPolicy` says that it can take long. Such a checkpoint runs in a
 task of its own, so that it does not delay those of the other groups. The WAL's `pool` holds its segment files: `limit`

@@ -14,10 +14,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from curve_storage.block.chunkserver.copyset import chunk_directory
+from curve_storage.block.chunkserver.copyset import chunk_directory, state_machine
 from curve_storage.block.chunkserver.disk import chunk_file
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
-from curve_storage.block.chunkserver.integrity.repair import Repairer
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import read as read_any
 from curve_storage.consensus.api import Membership
 from curve_storage.errors import (
@@ -188,6 +188,30 @@ async def test_deferred_writes_are_served_to_peers_but_do_not_count_as_stored(no
     entries, _ = await repairer.fetch(own, 9, 0, 3)
     assert [entry > 0 for entry in entries] == [True, False, True]
     assert not await repairer.peers_hold(own, 9, {0}, 1)
+
+
+async def test_blocks_that_are_repaired_during_the_checkpoint_for_a_peer_do_not_count_as_stored(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The peer would drop its own copy of a block that is only in the page cache here."""
+    machine = node.machine
+    await write(node, node.client(), 1, 0, block(1) + block(2))
+    machine.chunks.get(1).mark_bad([0, 1])
+    await machine.checkpoint()
+    machine.install(1, 0, [1], block(1))
+    write_meta = state_machine._write_meta
+
+    def repair_and_write_meta(*arguments: Any) -> None:
+        machine.install(1, 1, [1], block(2))
+        write_meta(*arguments)
+
+    monkeypatch.setattr(state_machine, "_write_meta", repair_and_write_meta)
+    request = msgspec.msgpack.encode(FetchRequest(machine.group, 1, 0, 2 * BLOCK_SIZE, durable=True))
+    peer = node.client("cluster")
+    with pytest.raises(Unavailable):
+        await call(peer, MessageType.CHUNK_FETCH, request)
+    assert await call(peer, MessageType.CHUNK_FETCH, request) == block(1) + block(2)
+    assert not machine.chunks.has_dirty
 
 
 async def test_malformed_requests(node: Node) -> None:

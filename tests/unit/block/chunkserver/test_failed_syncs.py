@@ -11,12 +11,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest
 from curve_storage.block.chunkserver.integrity.verified_read import ensure_durable
-from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.entry import COMMAND, NOOP, LogEntry
 from curve_storage.errors import CurveError, DiskFailed, StoreReadOnly
 from curve_storage.replica_server.disk.errors import is_disk_fault
 from curve_storage.units import BLOCK_SIZE
@@ -160,8 +161,8 @@ async def test_names_of_a_checkpoint_are_synced_before_a_restarted_replica_relie
     assert {disk.path(), disk.path().parent} <= set(synced)
 
 
-async def apply_like_raft(machine: Copyset, commands: list[tuple[bytes, bytes]]) -> None:
-    for command in commands:
+async def apply_like_raft(machine: Copyset, log: list[tuple[bytes, bytes]]) -> None:
+    for command in log:
         entries = [LogEntry(machine.applied + 1, 1, COMMAND, *command)]
         if not machine.prefetcher.count_ready(entries):
             _, work = machine.prefetcher.prefetch(entries)
@@ -180,11 +181,16 @@ async def test_entries_wait_instead_of_exhausting_the_descriptors_while_no_heade
     disk = parts.Disk(tmp_path, files=24, open_limit=4)
     machine = disk.create()
     before = len(os.listdir("/proc/self/fd"))
+    # Nothing takes early checkpoints here, so each entry waits for a descriptor until it times out. Skip that time.
+    sleep = asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda _: sleep(0))
     with monkeypatch.context() as patch:
         patch.setattr(os, "pwritev", no_space)
         writes = [parts.write(chunk, 0, block(chunk), chunk) for chunk in range(1, 21)]
         applying = asyncio.ensure_future(apply_like_raft(machine, writes))
-        await asyncio.sleep(0)
+        for _ in range(10_000):
+            await sleep(0)
+        assert machine.chunks.must_wait_for_checkpoint and not applying.done()
         with pytest.raises(StoreReadOnly):
             await machine.checkpoint()
         assert len(os.listdir("/proc/self/fd")) - before <= 9
@@ -193,3 +199,23 @@ async def test_entries_wait_instead_of_exhausting_the_descriptors_while_no_heade
     await machine.checkpoint()
     restarted = disk.load()
     assert all(content(restarted, chunk, 0, BLOCK_SIZE) == block(chunk) for chunk in range(1, 21))
+
+
+async def test_entries_that_need_no_further_descriptor_are_applied_while_no_header_can_be_written(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new leader serves no read before its first entry is applied, and deleting a volume is the way to free space."""
+
+    def no_space(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "full")
+
+    machine = parts.Disk(tmp_path, files=24, open_limit=4).create()
+    monkeypatch.setattr(os, "pwritev", no_space)
+    chunks = []
+    while not machine.chunks.must_wait_for_checkpoint:
+        chunks.append(len(chunks) + 1)
+        apply(machine, parts.write(chunks[-1], 0, block(1), chunks[-1]))
+    assert machine.prefetcher.count_ready([LogEntry(machine.applied + 1, 2, NOOP, b"")]) == 1
+    deletion = commands.delete_volume(5, chunks)
+    await asyncio.wait_for(apply_like_raft(machine, [deletion]), 1)
+    assert not machine.chunks.must_wait_for_checkpoint

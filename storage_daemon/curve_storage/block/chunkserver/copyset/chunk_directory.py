@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
@@ -78,13 +78,20 @@ def _open_ahead(path: Path, group: int, chunk: int, missing: bytes) -> ChunkFile
 
 
 class ChunkDirectory:
-    """The chunks of one copyset replica, whose files are opened on demand."""
+    """The chunks of one copyset replica, whose files are opened on demand.
 
-    def __init__(self, path: Path, group: int, pool: ChunkPool, files: OpenFiles) -> None:
+    Args:
+        request_checkpoint: Called with the Raft group when a file has changed, and no log entry may account for that.
+    """
+
+    def __init__(
+        self, path: Path, group: int, pool: ChunkPool, files: OpenFiles, request_checkpoint: Callable[[int], None]
+    ) -> None:
         self.path = path
         self.group = group
         self._pool = pool
         self._files = files
+        self._request_checkpoint = request_checkpoint
         # The chunks that have a file on this disk. The value is None while the file is closed.
         self._chunks: dict[int, ChunkFile | None] = {}
         # The closed files that a thread is opening. If a file is opened otherwise, deleted or replaced meanwhile, what
@@ -259,7 +266,7 @@ class ChunkDirectory:
 
     @property
     def must_wait_for_checkpoint(self) -> bool:
-        """Whether the chunkserver has so many dirty files that no more may be written. See `OpenFiles`."""
+        """Whether the chunkserver has so many dirty files that log entries may open no more. See `OpenFiles`."""
         return self._files.is_exhausted
 
     def is_open(self, chunk: int) -> bool:
@@ -506,8 +513,9 @@ class ChunkDirectory:
     # ---- Checkpoints
 
     def mark_dirty(self, chunk: ChunkFile) -> None:
-        """Make the next checkpoint sync the chunk, and rewrite all of its header and checksums."""
+        """Make a checkpoint sync the chunk and rewrite its header and checksums, even if the copyset is idle."""
         chunk.mark_head_changed()
+        self._request_checkpoint(self.group)
         if not chunk.dirty:
             chunk.dirty = True
             self._dirty.append(chunk)

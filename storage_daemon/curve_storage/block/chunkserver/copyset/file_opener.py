@@ -76,8 +76,6 @@ class FileOpener:
             timer.cancel()
 
     def count_ready(self, entries: Sequence[LogEntry]) -> int:
-        if self._chunks.must_wait_for_checkpoint:
-            return 0
         count = 0
         new: set[int] = set()
         for entry in entries:

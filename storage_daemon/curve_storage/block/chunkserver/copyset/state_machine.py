@@ -129,6 +129,8 @@ class CopysetContext:
         """Called whenever a copyset must keep a write in memory for lack of disk space. See `DeferredWriteDrainer`."""
         self.on_slow_open: Callable[[int, int], None] = lambda _group, _attempt: None
         """Called while the disk takes too long to open a chunk file. See `FileOpener`."""
+        self.request_checkpoint: Callable[[int], None] = lambda _group: None
+        """Called when a copyset's files have changed without a log entry, as they do in a repair."""
         self.peers: PeerReplicas | None = None
         """The source of blocks from other replicas. It is None until the network has been set up."""
 
@@ -139,7 +141,7 @@ class Copyset(ReplicaFiles):
     def __init__(self, path: Path, group: int, context: CopysetContext) -> None:
         """Load the last checkpoint from the existing directory `path`. May raise Corruption or OSError."""
         state = ReplicatedState()
-        chunks = ChunkDirectory(path, group, context.pool, context.files)
+        chunks = ChunkDirectory(path, group, context.pool, context.files, context.request_checkpoint)
         super().__init__(chunks, state.layers, ExternalPayloads(self, context.io))
         self.group = group
         self.context = context
@@ -345,8 +347,9 @@ class Copyset(ReplicaFiles):
                 self.retry_deferred()
             meta = self.describe()
             # A repair changes files without a log entry, so an unchanged index alone does not make a checkpoint
-            # needless.
-            if meta.index == self._durable and not self.chunks.has_dirty and not self._must_rewrite_meta:
+            # needless. `save_chunks` may have synced the fetched blocks, but only `meta` records a new file.
+            has_changes = self.chunks.has_dirty or bool(self.chunks.fetched) or self._must_rewrite_meta
+            if meta.index == self._durable and not has_changes:
                 return self._durable
             # A restart from this checkpoint repeats its deferred writes, which would destroy an external payload in
             # their place. So writes to those chunks go through the write-ahead log until a later checkpoint.
