@@ -314,10 +314,10 @@ async def allocate_in_turns(cluster: Cluster, paths: list[str], segments: int) -
     return tallies
 
 
-async def start_with_default_placement(cluster: Cluster, capacity: int) -> None:
+async def start_with_default_placement(cluster: Cluster, capacity: int, copysets: int = 24) -> None:
     cluster.config = cluster.config.model_copy(update={"copysets_per_segment": None})
     await cluster.lead()
-    await cluster.with_pool(3, copysets=24, capacity=capacity)
+    await cluster.with_pool(3, copysets=copysets, capacity=capacity)
     await cluster.drive(100)
 
 
@@ -330,7 +330,7 @@ async def test_volume_stays_with_few_copysets_and_one_leader_on_the_same_disks(c
     assert not first.keys() & second.keys()
 
 
-@pytest.mark.parametrize(("capacity", "segments", "largest"), [(40, 36, 10), (200, 120, 32), (1200, 180, 50)])
+@pytest.mark.parametrize(("capacity", "segments", "largest"), [(48, 8, 2), (240, 36, 10), (1200, 180, 50)])
 async def test_copyset_is_not_packed_beyond_what_can_be_balanced(
     cluster: Cluster, capacity: int, segments: int, largest: int
 ) -> None:

@@ -137,14 +137,16 @@ async def test_disk_is_not_retired_while_a_further_process_has_replicas(divided:
 async def test_replicas_larger_than_a_share_move_to_a_disk_with_room(
     cluster: MiniCluster, capacity: int, fits: bool
 ) -> None:
-    await start_with_default_placement(cluster, 100 * GiB)
+    await start_with_default_placement(cluster, 100 * GiB, copysets=4)
     await allocate_in_turns(cluster, ["/a"], 75)
     tables = cluster.term.context.tables
     await cluster.add_disks(1, capacity=capacity * GiB // PROCESSES)
     for number in range(2, PROCESSES + 1):
         await cluster.add_process(cluster.disks[3], number)
     await cluster.term.admin_states.set_state(1, PENDING)
-    for _ in range(40):
+    for _ in range(10):
+        # The copies finish first, so that the scheduler sees the space that they take.
+        await cluster.beats(4)
         for each in cluster.disks:
             each.used = tables.allocated_on(each.id)
         # The process with the most data has taken space from the others.

@@ -6,8 +6,9 @@ therefore cost about twice as much as in one. That is the price of using more ch
 
 It makes no difference to any disk which twin gets a segment. So `allocation` chooses a copyset by the room on its
 disks, and this module then picks the twin that the volume already uses. A copyset is moved and rebuilt as a whole, so
-it takes further segments in this way only up to `packing_limit`. The volume then continues in a twin with the same
-leader, so that its writes still share system calls and syncs.
+it is packed only up to the size that it would have anyway on a full disk. Larger copysets could not be balanced when
+disks are added. The volume then continues in a twin with the same leader, so that its writes still share system calls
+and syncs.
 """
 
 from __future__ import annotations
@@ -16,10 +17,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.units import GiB
-
-_QUICK_TO_MOVE = 32 * GiB
-_MAX_SHARE_OF_DISK = 1 / 4
 
 
 class Twin(NamedTuple):
@@ -29,15 +26,6 @@ class Twin(NamedTuple):
     leader: int
     allocated: int
     has_volume: bool
-
-
-def packing_limit(capacity: int, copysets: int) -> int:
-    """Return up to how many bytes a copyset is packed, on a disk with this capacity and this number of copysets.
-
-    That is the size which each copyset has when the disk is full. On a small disk it is more, because a copyset then is
-    quick to move anyway, as long as it leaves the balancer several to choose from.
-    """
-    return max(capacity // copysets, min(_QUICK_TO_MOVE, int(capacity * _MAX_SHARE_OF_DISK)))
 
 
 def choose_twin(twins: Sequence[Twin], size: int, limit: int) -> CopysetKey:

@@ -25,7 +25,7 @@ from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
-from curve_storage.mds.volumes.packing import Twin, choose_twin, packing_limit
+from curve_storage.mds.volumes.packing import Twin, choose_twin
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
 
@@ -240,9 +240,8 @@ class Segments:
             for key in (chosen, *others)
             if set(tables.copysets[key].members) == members
         ]
-        limit = min(
-            packing_limit(self._context.disk_usage(member)[0], len(tables.copysets_of[member])) for member in members
-        )
+        # This is the copyset's equal share of its most crowded disk.
+        limit = min(self._context.disk_usage(member)[0] // len(tables.copysets_of[member]) for member in members)
         return choose_twin(twins, size, limit)
 
     def _width(self, pool: PoolRecord, sample: list[CopysetKey]) -> int:
