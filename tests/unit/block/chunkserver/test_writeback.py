@@ -20,7 +20,6 @@ from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
     DATA_START,
     FILE_SIZE,
-    REGION_SIZE,
     ChunkFile,
     block_checksums,
 )
@@ -93,11 +92,12 @@ async def test_scattered_writes_reach_the_disk_in_limited_waves(
     assert sorted(cache.synced) == sorted(chunk.fd for chunk in chunks)
 
 
-async def test_a_large_write_reaches_the_disk_one_region_at_a_time(cache: PageCache, tmp_path: Path) -> None:
+async def test_a_large_write_reaches_the_disk_in_larger_waves(cache: PageCache, tmp_path: Path) -> None:
     chunk = new_chunk(tmp_path)
     cache.write(chunk, 7, 1000)
     await writeback.sync_files([chunk.flush()], InlineExecutor())
-    assert cache.peak_in_flight * BLOCK_SIZE == REGION_SIZE and cache.synced == [chunk.fd]
+    assert cache.peak_in_flight * BLOCK_SIZE == writeback.CONTIGUOUS_WAVE_BYTES
+    assert cache.synced == [chunk.fd]
 
 
 async def test_files_are_synced_concurrently(

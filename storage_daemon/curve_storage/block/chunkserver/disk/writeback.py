@@ -22,13 +22,20 @@ from typing import NamedTuple
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, REGION_SIZE, FileHandle, UnsyncedFile
-from curve_storage.units import BLOCK_SIZE, KiB
+from curve_storage.units import BLOCK_SIZE, KiB, MiB
 
 THREADS = 4
 WAVE_BYTES = 128 * KiB
-"""The dirty bytes that one thread has in flight. A single region of a file is never split, and can have twice as many.
+"""The scattered dirty bytes that one thread has in flight. A region is never split, and can have twice as many."""
+CONTIGUOUS_WAVE_BYTES = MiB
+"""The same for regions that are completely dirty, which reach the disk as a few large requests.
+
+With smaller waves, the waits between them would limit the rate of large overwrites.
 """
 _WAVE_BLOCKS = WAVE_BYTES // BLOCK_SIZE
+_REGION_BLOCKS = REGION_SIZE // BLOCK_SIZE
+_FULL_REGION_WEIGHT = _WAVE_BLOCKS * REGION_SIZE // CONTIGUOUS_WAVE_BYTES
+"""The number of scattered blocks that a completely dirty region counts as."""
 _HEAD_BLOCKS = 2
 """The usual number of dirty pages in the head of a file with few changes: the header and one page of checksums."""
 _TO_THE_END = 0
@@ -95,7 +102,8 @@ def _split_into_waves(dirty_blocks: bytes) -> Iterator[_Range]:
     """Divide a file into ranges with one wave each, given the number of dirty blocks in each of its regions."""
     start = 0
     wave_blocks = 0
-    for region, blocks in enumerate(dirty_blocks):
+    for region, count in enumerate(dirty_blocks):
+        blocks = _FULL_REGION_WEIGHT if count >= _REGION_BLOCKS else count
         if blocks and wave_blocks and wave_blocks + blocks > _WAVE_BLOCKS:
             end = DATA_START + region * REGION_SIZE
             yield _Range(start, end - start)
