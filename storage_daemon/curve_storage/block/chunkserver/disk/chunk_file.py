@@ -286,7 +286,8 @@ class ChunkFile:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise disk_failed(error, self.path) from error
-            self.mark_bad(range(block, block + (length >> _SHIFT)))
+            # If this is a repair, the blocks may have changed since the chunk's dropped data last did.
+            self.mark_corrupted([each for each in range(block, block + (length >> _SHIFT)) if each not in self.bad])
             return False
         if length == BLOCK_SIZE:
             # This is `set_checksums` for a single block, the most common case.
@@ -355,7 +356,11 @@ class ChunkFile:
             self._bitmap[block >> 3] &= ~(1 << (block & 7)) & 0xFF
 
     def mark_bad(self, blocks: Sequence[int]) -> None:
-        """Mark blocks as having unknown contents, so that reads fetch them from another replica."""
+        """Mark blocks as missing, so that reads fetch them from another replica.
+
+        That replica need only have reached the chunk's recorded log index (see `missing_data`), so this is only for
+        blocks that are deferred or dropped. Use `mark_corrupted` for all others.
+        """
         self.bad.update(blocks)
         self.corrupted.difference_update(blocks)
         for block in blocks:
