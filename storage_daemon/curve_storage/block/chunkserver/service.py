@@ -229,16 +229,19 @@ class ChunkService:
             )
         first = meta.offset // BLOCK_SIZE
         count = meta.length // BLOCK_SIZE
-        if copyset.has_deferred_writes and meta.chunk in copyset.deferred:
-            # Committed writes to the chunk wait in memory for disk space, so its file alone is outdated.
-            request.reply(*await read_deferred_for_peer(copyset, meta, where))
-            return
-        if meta.chunk in copyset.chunks.missing_chunks:
-            # Unlike Unavailable, this error tells the peer that a retry here is pointless.
-            raise Corruption("cannot serve the repair request: this replica also lacks the chunk's data", where=where)
         data: Buffer | None = None
-        # `data` stays None if the file is closed or replaced during the read.
+        # `data` stays None if the file is closed or replaced during the read. A Raft snapshot may even leave the chunk
+        # without a file, so each attempt checks its state again.
         while data is None:
+            if copyset.has_deferred_writes and meta.chunk in copyset.deferred:
+                # Committed writes to the chunk wait in memory for disk space, so its file alone is outdated.
+                request.reply(*await read_deferred_for_peer(copyset, meta, where))
+                return
+            if meta.chunk in copyset.chunks.missing_chunks:
+                # Unlike Unavailable, this error tells the peer that a retry here is pointless.
+                raise Corruption(
+                    "cannot serve the repair request: this replica also lacks the chunk's data", where=where
+                )
             chunk = copyset.chunks.get(meta.chunk)
             if chunk is None:
                 # The chunk was never written, so every block has the checksum 0 and there is no data.

@@ -50,6 +50,9 @@ from tests.unit.block.chunkserver.data_port_node import (
     vector,
     write,
 )
+from tests.unit.block.chunkserver.replica_pair import copied
+from tests.unit.block.chunkserver.single_replica import Replica
+from tests.unit.block.chunkserver.test_state_machine import apply
 
 __all__ = ["running_node"]
 
@@ -212,6 +215,30 @@ async def test_blocks_that_are_repaired_during_the_checkpoint_for_a_peer_do_not_
         await call(peer, MessageType.CHUNK_FETCH, request)
     assert await call(peer, MessageType.CHUNK_FETCH, request) == block(1) + block(2)
     assert not machine.chunks.has_dirty
+
+
+async def test_fetch_that_a_raft_snapshot_interrupts_does_not_report_written_blocks_as_unwritten(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sender had no space for chunk 3, so the snapshot replaces its file here with a deferred write."""
+    sender = Replica(node.parts, tmp_path / "sender", files=2)
+    sender.disk.file_system_full = True
+    for chunk in (1, 2, 3):
+        apply(node.machine, sender.write(chunk, 0, chunk))
+    sender.write(1, 1, 1)
+    assert sender.machine.deferred.chunks() == [3]
+    track_read = node.machine.context.threads.track_read
+
+    async def install_during_read(reading: Any) -> Any:
+        monkeypatch.undo()
+        await copied(sender, SimpleNamespace(machine=node.machine))
+        return await track_read(reading)
+
+    monkeypatch.setattr(ChunkFile, "read_cached", lambda *_: None)
+    monkeypatch.setattr(node.machine.context.threads, "track_read", install_during_read)
+    request = msgspec.msgpack.encode(FetchRequest(node.machine.group, 3, 0, BLOCK_SIZE, 3, deferred=True))
+    assert await call(node.client("cluster"), MessageType.CHUNK_FETCH, request) == block(3)
+    assert node.machine.applied == sender.machine.applied
 
 
 async def test_malformed_requests(node: Node) -> None:
