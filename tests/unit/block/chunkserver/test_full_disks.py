@@ -30,6 +30,7 @@ from curve_storage.consensus.api import Buffer, Membership
 from curve_storage.errors import ChunkNotExist, StoreReadOnly, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, MiB
+from tests.unit.block.chunkserver.replica_group import Group
 
 SPAN = 6
 
@@ -410,3 +411,19 @@ async def test_unresponsive_peer_does_not_keep_copyset_paused(
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
+
+
+async def test_dropped_blocks_do_not_read_as_zeros_after_the_disk_has_zeroed_the_header_page(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """The file has no checksum yet, so it then looks like one that was never written."""
+    group = Group(tmp_path, parts, files=2)
+    await group.run_out_of_space()
+    group.apply(parts.delete(1, group.seq + 1))
+    group.disks[1].settle()
+    assert group.mine.chunks.materialize(3)
+    await group.mine.checkpoint()
+    os.pwrite(group.mine.chunks.get(3).fd, bytes(chunk_file.HEADER_SIZE), 0)
+    group.machines[1] = group.disks[1].load()
+    group.mine.on_membership(Membership(voters=(1, 2, 3)))
+    assert bytes(await group.read(3, 0, 1)) == block(3)

@@ -126,6 +126,9 @@ def open_file(path: Path, group: int, chunk: int, missing: bytes) -> ChunkFile:
     May raise DiskFailed and the errors of `ChunkFile.open`.
     """
     file = ChunkFile.open(path, group, chunk)
+    if missing and file.is_blank:
+        # A file without checksums looks blank if the disk has zeroed its header page. Trust the checkpoint instead.
+        file.mark_bad(sorted(block_bitmap.unpack(missing)))
     for block in block_bitmap.unpack(missing) - file.bad:
         # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without its
         # data.
