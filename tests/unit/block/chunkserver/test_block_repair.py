@@ -6,6 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
-from curve_storage.block.chunkserver.integrity import verified_read
+from curve_storage.block.chunkserver.integrity import scrub, verified_read
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, verify_reply
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Buffer, SnapshotPiece
@@ -204,6 +205,22 @@ async def test_scrub_resumes_within_one_interval_after_clock_is_set_back(group: 
     clock.advance(1000)
     await scrubber.scrub_copyset(group.mine)
     assert [offset // BLOCK_SIZE for _, offset, _ in group.replicas.asked] == [7]
+
+
+@pytest.mark.parametrize(("blank_sectors", "reports"), [(2, 0), (1, 1)])
+async def test_scrub_adds_the_backup_to_an_older_header_without_reporting_corruption(
+    group: Group, monkeypatch: pytest.MonkeyPatch, blank_sectors: int, reports: int
+) -> None:
+    found = Mock()
+    monkeypatch.setattr(scrub, "_corruption_found", found)
+    group.write(1, 0, 1)
+    await group.mine.checkpoint()
+    chunk = group.mine.chunks.get(1)
+    os.pwrite(chunk.fd, bytes(512 * blank_sectors), 1024)
+    await group.scrubber(ManualClock()).scrub_chunk(group.mine, 1)
+    await group.mine.checkpoint()
+    assert found.inc.call_count == reports
+    assert not chunk.head_on_disk_differs()
 
 
 async def test_scrub_repairs_header_checksum_table_and_meta_file(group: Group) -> None:
