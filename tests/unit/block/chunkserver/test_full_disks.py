@@ -427,3 +427,23 @@ async def test_dropped_blocks_do_not_read_as_zeros_after_the_disk_has_zeroed_the
     group.machines[1] = group.disks[1].load()
     group.mine.on_membership(Membership(voters=(1, 2, 3)))
     assert bytes(await group.read(3, 0, 1)) == block(3)
+
+
+async def test_idle_copyset_asks_for_a_checkpoint_once_its_deferred_writes_have_found_space(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """No log entry would cause one, and the files cannot be closed without it."""
+    disk = parts.Disk(tmp_path, files=2)
+    requests: list[int] = []
+    disk.around.request_checkpoint = requests.append
+    disk.file_system_full = True
+    machine = disk.create()
+    for chunk in (1, 2, 3):
+        header, data = parts.write(chunk, 0, block(chunk), chunk)
+        machine.apply(chunk, 1, header, memoryview(data))
+    machine.flush_applied()
+    await machine.checkpoint()
+    requests.clear()
+    disk.file_system_full = False
+    assert machine.retry_deferred()
+    assert requests == [machine.group]

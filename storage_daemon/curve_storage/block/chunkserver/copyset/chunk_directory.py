@@ -289,6 +289,8 @@ class ChunkDirectory:
         if not chunk_file.dirty:
             chunk_file.dirty = True
             self._dirty.append(chunk_file)
+            # No log entry accounts for a deferred write that is retried, or for the new file of a missing chunk.
+            self._request_checkpoint(self.group)
             # The owner is 0 if the header was corrupt.
             chunk_file.volume = chunk_file.volume or volume
         return chunk_file
