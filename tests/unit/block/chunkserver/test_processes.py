@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -21,6 +22,7 @@ from curve_storage.block.chunkserver.processes.endpoint import combine_credentia
 from curve_storage.block.chunkserver.processes.supervisor import directory_of
 from curve_storage.errors import ConfigError
 from curve_storage.startup.config import parse
+from curve_storage.system import headroom
 from curve_storage.telemetry.credentials import CredentialReport
 
 
@@ -120,13 +122,33 @@ def test_added_processes_keep_the_capacity_of_a_crowded_disk(tmp_path: Path, mon
     assert [each.status().total for each in preallocate(config, assign(config))] == [20, 20]
 
 
+def test_crash_while_processes_are_added_keeps_the_capacity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    preallocate(shared_disk(tmp_path, 1), [None])
+    monkeypatch.setattr(pool_size, "spare_bytes", lambda _root: -1)
+    config = disk(tmp_path, "50%", 2)
+    # The first process has given up its free files, and the second has not created any yet.
+    assign(config)
+    assert [each.status().total for each in preallocate(config, assign(config))] == [20, 20]
+
+
+def test_percentage_can_be_changed_during_preallocation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    empty = os.statvfs_result((FILE_SIZE, FILE_SIZE, 1000, 1000, 1000, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _path: empty)
+    monkeypatch.setattr(headroom, "is_node_disk", lambda _root: False)
+    assert assign(disk(tmp_path, "80%", 2))[0].disk.total == 796
+    assert assign(disk(tmp_path, "60%", 2))[0].disk.total == 596
+
+
 def test_processes_of_a_new_disk_divide_what_others_have_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool_size, "spare_bytes", lambda _root: (30 - len(list(tmp_path.rglob("0*")))) * FILE_SIZE)
-    config = shared_disk(tmp_path, 2)
+    planned = pool_size.PoolSize("50%", 44, is_shared=True, disk_bytes=1 << 60)
+    monkeypatch.setattr(pool_size, "calculate", lambda *_arguments, **_keywords: planned)
+    config = disk(tmp_path, "50%", 2)
     for _start in range(2):
         pools = preallocate(config, assign(config))
         rebalance(pools)
         assert [each.status().total for each in pools] == [15, 15]
+        assert pool_size.load(tmp_path / "pool") == replace(planned, files=34)
 
 
 def test_layers_of_snapshots_count_as_used_space(tmp_path: Path) -> None:

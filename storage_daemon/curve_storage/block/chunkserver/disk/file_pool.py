@@ -543,7 +543,13 @@ class ChunkPool:
 
     def _store_size(self) -> None:
         """Save a newly calculated size, which is final now that preallocation has finished."""
-        # The supervisor stores the size of a disk that has several processes.
-        if self._provisional is not None and self._share is None:
+        if (share := self._share) is not None:
+            share.report_preallocated()
+            # The first process stores the size of the whole disk, in a later step if others have not finished.
+            if share.index == 0 and share.disk.is_new and self._provisional is not None:
+                if not all(share.disk.preallocated):
+                    return
+                pool_size.store(self._root, share.disk.size_to_store)
+        elif self._provisional is not None:
             pool_size.store(self._root, replace(self._provisional, files=self._size))
         self._provisional = None

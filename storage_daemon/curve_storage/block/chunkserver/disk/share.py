@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from curve_storage.block.chunkserver.disk.pool_size import MIN_FILES, PoolSize
 
@@ -44,24 +44,40 @@ class DiskFiles:
     """The numbers of chunk files of a disk's processes. Create it before they are forked.
 
     Attributes:
-        planned: The size that the configuration gives the whole disk.
+        planned: The size that the configuration gives the whole disk, without the `log_files`.
         used: The files that each process uses. Here and in `existing`, the space of layers counts as files.
         existing: The files that each process has, used or free. It is kept current only while they preallocate.
+        preallocated: 1 for each process that has finished preallocating.
+
+    Args:
+        size: The size that a single process would have.
+        log_files: The files that are given up for the write-ahead logs of the further processes.
+        is_new: The size has just been calculated. It may shrink during preallocation, and is stored afterwards.
     """
 
-    def __init__(self, planned: PoolSize, used: Sequence[int], existing: Sequence[int]) -> None:
-        self.planned = planned
+    def __init__(
+        self, size: PoolSize, used: Sequence[int], existing: Sequence[int], *, log_files: int, is_new: bool
+    ) -> None:
+        self.planned = replace(size, files=size.files - log_files)
+        self.is_new = is_new
+        self._log_files = log_files
+        self.preallocated = _shared_counters([0] * len(used))
         self.used = _shared_counters(used)
         self.existing = _shared_counters(existing)
         self._at_start = sum(existing)
-        self._settled = _shared_counters([0])
+        self._settled = _shared_counters([0 if is_new else self.planned.files])
 
     @property
     def total(self) -> int:
         return self._settled[0] or self.planned.files
 
+    @property
+    def size_to_store(self) -> PoolSize:
+        """The size for a single process, which stays valid when processes are added."""
+        return replace(self.planned, files=self.total + self._log_files)
+
     def settle(self) -> bool:
-        """Limit the disk to the files that exist, unless that has been done before. Return whether it has shrunk.
+        """Limit the disk to the files that exist, unless its size is final already. Return whether it has shrunk.
 
         It keeps as many as it had at the start, because the MDS has promised them to volumes.
         """
@@ -88,6 +104,9 @@ class Share:
 
     def report_used(self, files: int) -> None:
         self.disk.used[self.index] = files
+
+    def report_preallocated(self) -> None:
+        self.disk.preallocated[self.index] = 1
 
     def report_existing(self, files: int) -> None:
         self.disk.existing[self.index] = files

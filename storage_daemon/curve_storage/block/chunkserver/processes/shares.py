@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,16 +42,15 @@ def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share
     """
     holdings = [_find_holdings(each, sparse=config.chunk_files.sparse) for each in directories]
     existing = [each.used + _count_free(each.free) for each in holdings]
-    disk = _size_of_disk(config, files=sum(existing))
-    if disk.files < pool_size.MIN_FILES * config.processes:
+    disk = _plan_disk(config, directories, [each.used for each in holdings], existing)
+    if disk.total < pool_size.MIN_FILES * config.processes:
         raise ConfigError(
             f"cannot divide the disk among {config.processes} processes: it has only "
-            f"{format_size(max(0, disk.files) * FILE_SIZE)} for chunk files",
+            f"{format_size(max(0, disk.total) * FILE_SIZE)} for chunk files",
             where=str(config.data),
             todo="Increase chunk_files.size, or reduce log.max_size, which each process needs",
         )
-    files = DiskFiles(disk, [each.used for each in holdings], existing)
-    shares = [Share(files, index) for index in range(len(holdings))]
+    shares = [Share(disk, index) for index in range(len(holdings))]
     for each, share in zip(holdings, shares, strict=True):
         for _ in range(existing[share.index] - share.files):
             each.free.delete_one()
@@ -77,20 +75,28 @@ def _find_holdings(data: Path, *, sparse: bool) -> _Holdings:
     return _Holdings(used=chunks + layer_bytes // FILE_SIZE, free=free)
 
 
-def _size_of_disk(config: ChunkServerConfig, *, files: int) -> PoolSize:
-    """Return the number of chunk files for all processes together, which have `files` at present."""
+def _plan_disk(
+    config: ChunkServerConfig, directories: Sequence[Path], used: Sequence[int], existing: Sequence[int]
+) -> DiskFiles:
+    """Decide how many chunk files all processes have together."""
     setting = config.chunk_files.size
     if isinstance(setting, int):
-        return PoolSize(str(setting), setting // FILE_SIZE, is_shared=False)
-    # The stored size is the one for a single process, so it stays valid when processes are added.
+        fixed = PoolSize(str(setting), setting // FILE_SIZE, is_shared=False)
+        return DiskFiles(fixed, used, existing, log_files=0, is_new=False)
+    log_size = config.log.max_size
+    log_files = (config.processes - 1) * log_size // FILE_SIZE
     root = config.data / "pool"
-    size = pool_size.load(root)
-    if size is None or pool_size.is_outdated(root, size, setting):
-        space = FreeSpace(root, config.log.max_size)
-        space.scan()
-        size = pool_size.calculate(
-            root, setting, before=size, files=files, log_bytes=space.log_bytes(), log_size=space.log_size
-        )
-        pool_size.store(root, size)
-    further_logs = (config.processes - 1) * config.log.max_size
-    return replace(size, files=size.files - further_logs // FILE_SIZE)
+    stored = pool_size.load(root)
+    if stored is not None and not pool_size.is_outdated(root, stored, setting):
+        return DiskFiles(stored, used, existing, log_files=log_files, is_new=False)
+    first_log, *further_logs = (_log_bytes(each, log_size) for each in directories)
+    # A single process would have chunk files in place of the further logs.
+    files = sum(existing) + sum(further_logs) // FILE_SIZE
+    size = pool_size.calculate(root, setting, before=stored, files=files, log_bytes=first_log, log_size=log_size)
+    return DiskFiles(size, used, existing, log_files=log_files, is_new=True)
+
+
+def _log_bytes(data: Path, log_size: int) -> int:
+    space = FreeSpace(data / "pool", log_size)
+    space.scan()
+    return space.log_bytes()
