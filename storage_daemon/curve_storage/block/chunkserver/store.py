@@ -67,11 +67,10 @@ class ChunkStore:
         return None if copyset is None else len(copyset.chunks) * CHUNK_SIZE + copyset.layers.size
 
     async def housekeeping(self) -> None:
-        """Recheck the disk's state and recycle expired trash, or all trash if the pool has run out."""
+        """Recheck the disk's state and recycle expired trash, or all trash if a pool on the disk has run out."""
         self._pool.set_layer_bytes(sum(copyset.layers.size for copyset in self._copysets.by_group.values()))
         self._disk.probe_free_space()
-        urgent = not self._pool.accepts_new_chunk() and not self._pool.status().formatting
-        self._copysets.empty_trash(self._clock.monotonic(), urgent=urgent)
+        self._copysets.empty_trash(self._clock.monotonic(), urgent=self._pool.is_disk_exhausted)
 
     def failed(self, error: CurveError) -> None:
         self._disk.failed(error)

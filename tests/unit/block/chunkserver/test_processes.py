@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -20,6 +21,7 @@ from curve_storage.block.chunkserver.disk.share import Share, divide
 from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import combine_credentials, combine_metrics
 from curve_storage.block.chunkserver.processes.supervisor import directory_of
+from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.errors import ConfigError
 from curve_storage.startup.config import parse
 from curve_storage.system import headroom
@@ -97,6 +99,23 @@ def test_one_process_can_fill_the_disk_and_gives_the_space_back(tmp_path: Path) 
     for _ in range(2):
         rebalance(pools)
     assert [each.status().total for each in pools] == [20, 20, 20, 20]
+
+
+async def test_trash_is_emptied_at_once_when_another_process_runs_out(tmp_path: Path) -> None:
+    config = disk(tmp_path, 80 * FILE_SIZE, 2)
+    pools = preallocate(config, assign(config))
+    copysets = Mock(by_group={})
+    first = ChunkStore(copysets, pools[0], Mock(), Mock(), Mock())
+    for number in range(30):
+        pools[0].take(tmp_path / f"removed_{number}")
+    await first.housekeeping()
+    assert copysets.empty_trash.call_args.kwargs == {"urgent": False}
+    while pools[1].accepts_new_chunk():
+        pools[1].take(tmp_path / f"chunk_{pools[1].used}")
+        rebalance(pools)
+    assert pools[0].accepts_new_chunk()
+    await first.housekeeping()
+    assert copysets.empty_trash.call_args.kwargs == {"urgent": True}
 
 
 def test_share_follows_the_use_of_a_forked_process(tmp_path: Path) -> None:

@@ -227,6 +227,15 @@ class ChunkPool:
         """Whether preallocation is still in progress."""
         return self._total < self._target and not self._message
 
+    @property
+    def is_disk_exhausted(self) -> bool:
+        """Whether this pool, or that of another process of the disk, has no chunk files left for clients."""
+        return self._is_exhausted or (self._share is not None and any(self._share.disk.exhausted))
+
+    @property
+    def _is_exhausted(self) -> bool:
+        return not (self.accepts_new_chunk() or self.formatting)
+
     def accepts_new_chunk(self, count: int = 1) -> bool:
         return self.available >= count
 
@@ -358,6 +367,8 @@ class ChunkPool:
         # The target never falls below one file.
         self.layer_share = min(size // FILE_SIZE, self._size - 1)
         self._layer_credit = 0
+        if self._share is not None:
+            self._share.report_exhausted(self._is_exhausted)
         # Layers or other processes have freed space, so preallocation can resume at once.
         if self._target > before:
             self._retry_at = 0.0

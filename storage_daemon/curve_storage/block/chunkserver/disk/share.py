@@ -48,6 +48,7 @@ class DiskFiles:
         used: The files that each process uses. Here and in `existing`, the space of layers counts as files.
         existing: The files that each process has, used or free. It is kept current only while they preallocate.
         preallocated: 1 for each process that has finished preallocating.
+        exhausted: 1 for each process that has no files left for clients, so that all empty their trash.
 
     Args:
         size: The size that a single process would have.
@@ -62,6 +63,7 @@ class DiskFiles:
         self.is_new = is_new
         self._log_files = log_files
         self.preallocated = _shared_counters([0] * len(used))
+        self.exhausted = _shared_counters([0] * len(used))
         self.used = _shared_counters(used)
         self.existing = _shared_counters(existing)
         self._at_start = sum(existing)
@@ -107,6 +109,9 @@ class Share:
 
     def report_preallocated(self) -> None:
         self.disk.preallocated[self.index] = 1
+
+    def report_exhausted(self, is_exhausted: bool) -> None:
+        self.disk.exhausted[self.index] = int(is_exhausted)
 
     def report_existing(self, files: int) -> None:
         self.disk.existing[self.index] = files
