@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Sequence
 from dataclasses import replace
@@ -20,9 +21,10 @@ from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.share import Share, divide
 from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import combine_credentials, combine_metrics
-from curve_storage.block.chunkserver.processes.supervisor import directory_of
+from curve_storage.block.chunkserver.processes.supervisor import check_process_count, directory_of
 from curve_storage.block.chunkserver.store import ChunkStore
-from curve_storage.errors import ConfigError
+from curve_storage.errors import ConfigError, Corruption
+from curve_storage.replica_server.disk import failure_record, identity
 from curve_storage.startup.config import parse
 from curve_storage.system import headroom
 from curve_storage.telemetry.credentials import CredentialReport
@@ -188,6 +190,25 @@ def test_percentage_counts_the_free_space_once_and_leaves_room_for_each_log(tmp_
 def test_disk_that_is_too_small_for_its_processes_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot divide the disk among 4 processes"):
         assign(disk(tmp_path, 7 * FILE_SIZE, 4))
+
+
+def test_process_count_is_not_reduced_while_an_identity_is_unreadable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = disk(tmp_path, "auto", 1)
+    second = directory_of(tmp_path, 2)
+    identity.load(second)
+    # A process that has never registered has no data.
+    check_process_count(config)
+    for path in second.glob("identity*"):
+        path.write_bytes(b"damaged")
+    with pytest.raises(Corruption, match="process-2"):
+        check_process_count(config)
+    monkeypatch.setattr(Path, "read_bytes", Mock(side_effect=OSError(errno.EIO, "I/O error")))
+    monkeypatch.setattr(failure_record, "DiskFailureReporter", reporter := Mock())
+    with pytest.raises(OSError, match="I/O error"):
+        check_process_count(config)
+    reporter.return_value.report.assert_called_once()
 
 
 def test_disk_of_a_local_pool_has_one_process(tmp_path: Path) -> None:

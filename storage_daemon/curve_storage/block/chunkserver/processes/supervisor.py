@@ -11,8 +11,8 @@ import os
 import resource
 import signal
 import socket
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -47,14 +47,29 @@ def directory_of(data: Path, number: int) -> Path:
 
 
 def check_process_count(config: ChunkServerConfig) -> None:
-    """Raise ConfigError if the disk has the data of more processes than are configured, which nothing would serve."""
+    """Raise ConfigError if the disk has the data of more processes than are configured, which nothing would serve.
+
+    If the identity of such a process cannot be read, this raises the errors of `identity.load`.
+    """
     for number in range(MAX_PROCESSES, config.processes, -1):
-        if identity.peek(directory_of(config.data, number)).registered:
+        with _reporting_disk_failure(config):
+            is_registered = _is_registered(directory_of(config.data, number))
+        if is_registered:
             raise ConfigError(
                 f"cannot reduce `processes` to {config.processes}: the disk's data is divided among {number}",
                 where=str(config.data),
                 todo=f"Set it back to {number}. To use fewer, drain the disk, and empty it when it is retired",
             )
+
+
+def _is_registered(directory: Path) -> bool:
+    try:
+        directory.stat()
+    except FileNotFoundError:
+        return False
+    # The directory is not locked, so `load`, which may write, is used only to find out why `peek` has found nothing.
+    found = identity.peek(directory)
+    return (found if found.uuid else identity.load(directory)).registered
 
 
 def run(config: ChunkServerConfig) -> int:
@@ -78,15 +93,20 @@ def run(config: ChunkServerConfig) -> int:
 def _prepare_disk(config: ChunkServerConfig) -> list[Share]:
     """Create the data directory of each process, and return its share of the chunk files."""
     directories = [directory_of(config.data, number) for number in range(1, config.processes + 1)]
+    with _reporting_disk_failure(config), ExitStack() as locks:
+        for directory in directories:
+            locks.callback(os.close, identity.lock(directory))
+            identity.load(directory)
+        fsync_directory(config.data)
+        return shares.assign(config, directories)
+
+
+@contextmanager
+def _reporting_disk_failure(config: ChunkServerConfig) -> Iterator[None]:
+    """Tell the MDS if the disk fails in this block, because no process will start that could do so."""
     try:
-        with ExitStack() as locks:
-            for directory in directories:
-                locks.callback(os.close, identity.lock(directory))
-                identity.load(directory)
-            fsync_directory(config.data)
-            return shares.assign(config, directories)
+        yield
     except OSError as error:
-        # No process will start that could tell the MDS.
         failure = disk_failed(error, Path(error.filename or config.data))
         if is_disk_fault(failure):
             reporter = failure_record.DiskFailureReporter(config.data / failure_record.FILE, SystemClock(), config.tls)
