@@ -18,6 +18,7 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.share import Share, divide
 from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import combine_credentials, combine_metrics
@@ -101,6 +102,59 @@ def test_one_process_can_fill_the_disk_and_gives_the_space_back(tmp_path: Path) 
     for _ in range(2):
         rebalance(pools)
     assert [each.status().total for each in pools] == [20, 20, 20, 20]
+
+
+def fill_file_system(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FreeSpace, "check_margin", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+
+
+def count_files(data: Path) -> int:
+    return sum(path.stat().st_size == FILE_SIZE for path in data.rglob("*"))
+
+
+def test_files_move_between_processes_on_a_full_file_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = disk(tmp_path, 80 * FILE_SIZE, 4)
+    pools = preallocate(config, assign(config))
+    fill_file_system(monkeypatch)
+    chunks: list[Path] = []
+    while pools[0].accepts_new_chunk():
+        chunks.append(tmp_path / f"chunk_{len(chunks)}")
+        pools[0].take(chunks[-1])
+        rebalance(pools)
+    assert count_files(tmp_path) == 80
+    assert len(chunks) > 45
+    for chunk in chunks:
+        pools[0].recycle(chunk)
+    for _ in range(2):
+        rebalance(pools)
+    assert [each.free for each in pools] == [20, 20, 20, 20]
+
+
+@pytest.mark.parametrize("processes", [1, 2, 4])
+def test_restart_during_a_handover_keeps_all_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, processes: int
+) -> None:
+    config = disk(tmp_path, 80 * FILE_SIZE, 2)
+    first, second = assign(config)
+    pools = preallocate(config, [first, second])
+    fill_file_system(monkeypatch)
+    second.report_used(60)
+    pools[0].set_layer_bytes(0)
+    assert count_files(first.spare) == 25
+    config = disk(tmp_path, 80 * FILE_SIZE, processes)
+    pools = preallocate(config, assign(config) if processes > 1 else [None])
+    assert [each.free for each in pools] == {1: [40], 2: [40, 40], 4: [20, 20, 20, 20]}[processes]
+
+
+def test_files_whose_space_layers_need_are_deleted(tmp_path: Path) -> None:
+    config = disk(tmp_path, 80 * FILE_SIZE, 2)
+    pools = preallocate(config, assign(config))
+    for _ in range(4):
+        for pool, layer_files in zip(pools, (50, 0), strict=True):
+            pool.set_layer_bytes(layer_files * FILE_SIZE)
+            while pool.step():
+                pass
+    assert count_files(tmp_path) == sum(each.free for each in pools) == 30
 
 
 async def test_trash_is_emptied_at_once_when_another_process_runs_out(tmp_path: Path) -> None:

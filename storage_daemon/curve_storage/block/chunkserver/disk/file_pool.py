@@ -30,7 +30,7 @@ from pathlib import Path
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
-from curve_storage.block.chunkserver.disk.free_files import STAGE_BATCH, FreeFiles, blank_head
+from curve_storage.block.chunkserver.disk.free_files import SPARE, STAGE_BATCH, FreeFiles, blank_head, delete_spare
 from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
 from curve_storage.block.chunkserver.disk.share import Share
@@ -118,6 +118,8 @@ class ChunkPool:
         self._used = 0
         # All existing files, whether in the pool or in use.
         self._total = 0
+        # The files that have left for other processes of the disk, less those that have come from them.
+        self._handed_over = 0
         # Why preallocation has stopped short of the target, and the monotonic time at which it is tried again.
         self._message = ""
         self._retry_at = 0.0
@@ -160,6 +162,9 @@ class ChunkPool:
         """
         self._used = used
         self._files.scan()
+        if self._share is None:
+            # An earlier start with several processes may have been interrupted.
+            self._files.take_over(self._root / SPARE)
         self._total = used + self._files.free_count + self._files.dirty_count
         self._space.scan()
         if self._share is not None:
@@ -330,7 +335,7 @@ class ChunkPool:
         if LAYER_PREFIX in path.name:
             os.unlink(path)
             return
-        if self._total > self._target:
+        if self._deletes_recycled_files:
             os.unlink(path)
             self._used -= 1
             self._total -= 1
@@ -342,6 +347,11 @@ class ChunkPool:
             self._wake.set()
         else:
             self._total -= 1
+
+    @property
+    def _deletes_recycled_files(self) -> bool:
+        """Whether the pool is too large, and there is no other process that could need its files."""
+        return self._total > self._target and self._share is None
 
     def delete_free_file(self) -> bool:
         """Delete one unused chunk file to free disk space, and return whether there was one.
@@ -374,13 +384,31 @@ class ChunkPool:
             self._retry_at = 0.0
             self._wake.set()
         try:
-            # Delete free files above the target, but only as many as layers or other processes need, and few at a time
-            # because this blocks the event loop. Any other surplus disappears when files are recycled.
-            needed = self.layer_share if self._share is None else self._total
-            for _ in range(min(self._total - self._target, needed, _MAX_SHRINK_BATCH)):
-                self.delete_free_file()
+            # Only a few files go at a time, because this blocks the event loop.
+            surplus = min(self._total - self._target, _MAX_SHRINK_BATCH)
+            if self._share is not None:
+                self._hand_over(self._share, surplus)
+            else:
+                # Delete only as many as layers need. Any other surplus disappears when files are recycled.
+                for _ in range(min(surplus, self.layer_share)):
+                    self.delete_free_file()
         except OSError as error:
             raise disk_failed(error, self._root) from error
+
+    def _hand_over(self, share: Share, count: int) -> None:
+        """Offer up to `count` free files to the other processes, and delete those that the disk has too many of."""
+        for _ in range(count):
+            if not self._files.hand_over(share.spare):
+                break
+            self._total -= 1
+            self._handed_over += 1
+        self._report_existing(share)
+        deleted = delete_spare(share.spare, min(share.disk.excess, _MAX_SHRINK_BATCH))
+        self._handed_over -= deleted
+        self._report_existing(share)
+
+    def _report_existing(self, share: Share, just_created: int = 0) -> None:
+        share.report_existing(self._total + just_created + self._handed_over + self.layer_share)
 
     def reserve_for_layer(self, length: int) -> bool:
         """Return whether a layer may grow by `length` bytes without using the space that checkpoints need.
@@ -480,7 +508,7 @@ class ChunkPool:
         Raises:
             OSError: The file cannot be examined or deleted.
         """
-        if path.stat().st_size == FILE_SIZE and self._total <= self._target:
+        if path.stat().st_size == FILE_SIZE and not self._deletes_recycled_files:
             return True
         path.unlink()
         self._total -= 1
@@ -500,6 +528,10 @@ class ChunkPool:
                 self._message = ""
                 self._store_size()
             return False
+        if self._share is not None and (received := self._files.take_over(self._share.spare, missing)):
+            self._handed_over -= received
+            self._total += received
+            return True
         if time.monotonic() < self._retry_at:
             return False
         created: list[Path] = []
@@ -510,7 +542,7 @@ class ChunkPool:
                 self._space.check_margin()
                 created.append(self._files.allocate(sync=True))
                 if self._share is not None:
-                    self._share.report_existing(total + len(created) + self.layer_share)
+                    self._report_existing(self._share, len(created))
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise

@@ -12,6 +12,8 @@ are therefore taken only from `ready`, their move to `ready` is made durable fir
 and `dirty` is cleaned again. The data area needs no zeroing, because a chunk's checksum table shows which blocks were
 written.
 
+The processes of a disk pass blank files to each other through one more directory, `spare`, which they all use.
+
 The event loop and other threads take names from the queues without a lock, so they catch IndexError instead of
 testing whether a queue is empty. All methods may raise OSError.
 """
@@ -21,6 +23,8 @@ from __future__ import annotations
 import errno
 import itertools
 import os
+import sys
+import uuid
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -32,6 +36,8 @@ from curve_storage.system.atomic_file import fsync_directory
 
 STAGE_BATCH = 8
 """How many free chunk files are moved to `ready` at once when the worker has not kept up."""
+SPARE = "spare"
+"""The directory for files that are being handed over, in the pool of a disk's first process."""
 
 
 class FreeFiles:
@@ -147,6 +153,43 @@ class FreeFiles:
                 return True
         return False
 
+    # ---- Passing files between the processes of a disk
+
+    def hand_over(self, spare: Path) -> bool:
+        """Move a blank file to the directory `spare`. Return False if there is none, or no space for its name."""
+        for name, queue in (("new", self._new), ("clean", self._clean), ("ready", self._ready)):
+            try:
+                entry = queue.pop()
+            except IndexError:
+                continue
+            try:
+                os.rename(self._directories[name] / entry, spare / uuid.uuid4().hex)
+            except OSError as error:
+                queue.append(entry)
+                if error.errno not in NO_SPACE:
+                    raise
+                return False
+            return True
+        return False
+
+    def take_over(self, spare: Path, limit: int = sys.maxsize) -> int:
+        """Move up to `limit` files here from the directory `spare`, as space allows, and return their number."""
+        count = 0
+        for path in _list_spare(spare, limit):
+            name = self._new_name()
+            try:
+                os.rename(path, self._directories["clean"] / name)
+            except FileNotFoundError:
+                # Another process was faster.
+                continue
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise
+                break
+            self._clean.append(name)
+            count += 1
+        return count
+
     # ---- Allocating files
 
     def allocate(self, *, sync: bool) -> Path:
@@ -237,6 +280,31 @@ class FreeFiles:
             self._dirty.extend(batch)
             self._clean.extend(cleaned)
         return True
+
+
+def delete_spare(spare: Path, limit: int = sys.maxsize) -> int:
+    """Delete up to `limit` files in the directory `spare`, and return their number."""
+    count = 0
+    for path in _list_spare(spare, limit):
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+            count += 1
+    return count
+
+
+def _list_spare(spare: Path, limit: int) -> list[str]:
+    if limit <= 0 or not spare.exists():
+        return []
+    with os.scandir(spare) as entries:
+        return [entry.path for entry in itertools.islice(entries, limit)]
+
+
+def keep_if_complete(path: Path) -> bool:
+    """Return whether a used chunk file has its full size, and delete it otherwise."""
+    if path.stat().st_size == FILE_SIZE:
+        return True
+    path.unlink()
+    return False
 
 
 def blank_head(descriptor: int, path: Path) -> None:

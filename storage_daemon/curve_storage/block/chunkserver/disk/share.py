@@ -1,8 +1,9 @@
 """Keep dividing a disk's chunk files among its processes while they run.
 
 A process's *share* is the number of chunk files that it may have. Shares are equal, unless a process stores too much
-for that. Its share then grows with its data, and the others delete free files. A process therefore runs out of chunk
-files only when the whole disk does, however unevenly the replicas are distributed.
+for that. Its share then grows with its data, and the others hand free files over. A process therefore runs out of chunk
+files only when the whole disk does, however unevenly the replicas are distributed. The files are renamed, because
+another program could take the space of a deleted one.
 
 The processes exchange their counts through shared memory, without a lock. A count that is slightly out of date only
 delays the change of a share.
@@ -13,6 +14,7 @@ from __future__ import annotations
 import mmap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from curve_storage.block.chunkserver.disk.pool_size import MIN_FILES, PoolSize
 
@@ -46,7 +48,8 @@ class DiskFiles:
     Attributes:
         planned: The size that the configuration gives the whole disk, without the `log_files`.
         used: The files that each process uses. Here and in `existing`, the space of layers counts as files.
-        existing: The files that each process has, used or free. It is kept current only while they preallocate.
+        existing: The files that each process has, used or free. Handing a file over does not change these
+            counts, so that their sum includes the files that are on their way.
         preallocated: 1 for each process that has finished preallocating.
         exhausted: 1 for each process that has no files left for clients, so that all empty their trash.
 
@@ -74,6 +77,11 @@ class DiskFiles:
         return self._settled[0] or self.planned.files
 
     @property
+    def excess(self) -> int:
+        """How many more files exist than the disk may have. It is negative if some are missing."""
+        return sum(self.existing) - self.total
+
+    @property
     def size_to_store(self) -> PoolSize:
         """The size for a single process, which stays valid when processes are added."""
         return replace(self.planned, files=self.total + self._log_files)
@@ -91,10 +99,11 @@ class DiskFiles:
 
 @dataclass(frozen=True)
 class Share:
-    """The share of the process with this `index`, from 0."""
+    """The share of the process with this `index`, from 0. `spare` is the directory for handing files over."""
 
     disk: DiskFiles
     index: int
+    spare: Path
 
     @property
     def files(self) -> int:

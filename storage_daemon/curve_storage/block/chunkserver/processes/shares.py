@@ -13,7 +13,7 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX
 from curve_storage.block.chunkserver.disk import pool_size
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
-from curve_storage.block.chunkserver.disk.free_files import FreeFiles
+from curve_storage.block.chunkserver.disk.free_files import SPARE, FreeFiles, delete_spare, keep_if_complete
 from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.pool_size import PoolSize
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
@@ -32,7 +32,7 @@ class _Holdings(NamedTuple):
 
 
 def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share]:
-    """Return the share of the process in each data directory, and delete the free chunk files that exceed it.
+    """Return the share of the process in each data directory, and distribute the free chunk files accordingly.
 
     The directories must be locked.
 
@@ -41,6 +41,9 @@ def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share
         OSError: The disk cannot be read or changed.
     """
     holdings = [_find_holdings(each, sparse=config.chunk_files.sparse) for each in directories]
+    spare = config.data / "pool" / SPARE
+    spare.mkdir(exist_ok=True)
+    holdings[0].free.take_over(spare)
     existing = [each.used + _count_free(each.free) for each in holdings]
     disk = _plan_disk(config, directories, [each.used for each in holdings], existing)
     if disk.total < pool_size.MIN_FILES * config.processes:
@@ -50,12 +53,22 @@ def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share
             where=str(config.data),
             todo="Increase chunk_files.size, or reduce log.max_size, which each process needs",
         )
-    shares = [Share(disk, index) for index in range(len(holdings))]
+    shares = [Share(disk, index, spare) for index in range(len(holdings))]
     for each, share in zip(holdings, shares, strict=True):
-        for _ in range(existing[share.index] - share.files):
-            each.free.delete_one()
+        _hand_over_surplus(each, share)
+    for each, share in zip(holdings, shares, strict=True):
+        each.free.take_over(spare, share.files - each.used - _count_free(each.free))
         share.report_existing(each.used + _count_free(each.free))
+    delete_spare(spare)
     return shares
+
+
+def _hand_over_surplus(holdings: _Holdings, share: Share) -> None:
+    free = holdings.free
+    allowed = share.files - holdings.used
+    while _count_free(free) > allowed:
+        if not (free.hand_over(share.spare) or free.clean_batch(keep_if_complete)):
+            return
 
 
 def _count_free(files: FreeFiles) -> int:
