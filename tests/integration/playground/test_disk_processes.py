@@ -143,6 +143,33 @@ async def test_replaced_disk_is_rebuilt_and_retired_as_one(own: Playground) -> N
         assert (await cluster.mds.admin.GetStatus(pb.Empty(), timeout=10)).chunkservers == 3
 
 
+async def test_erased_process_leaves_the_others_running_until_the_disk_is_erased(own: Playground) -> None:
+    await start(own, processes=2)
+    layout = own.layout()
+    async with loaded(own, "/erased") as (cluster, _volume, _checker):
+        (old,) = [each for each in await list_disks(cluster) if each.server == "server1"]
+        await asyncio.to_thread(terminate, processes_of(own, "chunkserver1"))
+        shutil.rmtree(layout.chunkserver_data(1) / "process-2")
+        log = layout.logs / "chunkserver1.log"
+        log.write_text("")
+        own.start_missing(layout)
+        async with asyncio.timeout(40):
+            while log.read_text().count("erase its whole disk") < 2 or "is serving its replicas" not in log.read_text():
+                await asyncio.sleep(0.3)
+        assert (await get(own, "chunkserver1", "/healthz"))[0] == 200
+        assert (await get(own, "chunkserver1", "/readyz"))[0] == 503
+        assert old.process_ids in [each.process_ids for each in await list_disks(cluster)]
+
+        await asyncio.to_thread(terminate, processes_of(own, "chunkserver1"))
+        shutil.rmtree(layout.chunkserver_data(1))
+        own.start_missing(layout)
+        await wait_for_disks(cluster, lambda disks: [len(each.process_ids) for each in disks] == [2] * 4)
+        drain = pb.SetChunkServerStateRequest(chunkserver_id=old.id, admin=pb.ADMIN_STATE_PENDING)
+        await cluster.mds.topology.SetChunkServerState(drain, timeout=10)
+        await wait_for_disks(cluster, lambda disks: any(each.admin == pb.ADMIN_STATE_RETIRED for each in disks))
+        await healthy(cluster)
+
+
 async def test_volume_in_one_process_can_use_more_than_an_equal_share(own: Playground) -> None:
     own.environment["CURVE_COPYSETS_PER_SEGMENT"] = "1"
     # One segment is in one process of each disk, and is larger than half of the disk.

@@ -9,7 +9,7 @@ import pytest
 
 from curve_storage.block.chunkserver.disk.share import divide
 from curve_storage.clock import ManualClock
-from curve_storage.errors import FailedPrecondition, FullCopyRequired, Unauthenticated
+from curve_storage.errors import FailedPrecondition, FullCopyRequired, Unauthenticated, Unavailable
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.snapshots import admission
@@ -240,7 +240,7 @@ async def test_process_cannot_join_a_disk_without_its_secret(divided: MiniCluste
 
 
 async def test_process_that_has_lost_its_directory_is_refused(divided: MiniCluster) -> None:
-    with pytest.raises(FailedPrecondition, match="lost the data directory of its process 2"):
+    with pytest.raises(Unavailable, match="lost the data directory of its process 2"):
         await divided.add_process(divided.disks[0], 2)
 
 

@@ -236,10 +236,14 @@ class TopologyRegistry:
                 todo="Set its pool back, or if it is retired, empty its data directory",
             )
         if any(each.process == registration.process for each in tables.processes_of(first.id)):
-            raise FailedPrecondition(
+            # The process must not get its old ID, because it has forgotten its votes. The error is retryable so that
+            # it waits: if it exited, the disk's intact processes would end too.
+            raise Unavailable(
                 f"chunkserver {first.id} has lost the data directory of its process {registration.process}",
                 where=registration.address,
-                todo=f"Run `curve chunkserver drain {shell_word(first.id)}`, and empty the disk when it is retired",
+                todo="When all other chunkservers are online and none is being rebuilt, "
+                "stop this one, erase its whole disk, and start it. It is rebuilt under a new ID. Then run "
+                f"`curve chunkserver drain {shell_word(first.id)}`",
             )
         return with_state_of_disk(
             msgspec.structs.replace(record, process=registration.process, first_process_id=first.id), first
