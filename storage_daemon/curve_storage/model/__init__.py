@@ -2,6 +2,7 @@
 
 - `backup_series`: the identity of a volume in the backup store.
 - `cluster_clock`: the time of the cluster, which decides when tokens expire.
+- `disk_processes`: the number and the ports of the chunkserver processes that share a disk.
 - `feature_level`: the features that all daemons of a cluster support.
 - `health_codes`: the health reasons that clients of the MDS treat specially.
 - `holder`: the node or component to which a volume is attached.

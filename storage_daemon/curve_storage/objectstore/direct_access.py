@@ -1,4 +1,4 @@
-"""What direct reads and direct writes share: connections to chunkservers, and a pause after repeated failures.
+"""Manage a mount's connections to chunkservers, and suspend direct reads or writes after repeated failures.
 
 Direct access is only a shortcut around the object server. A node may be unable to reach the chunkservers at all, and
 must then lose as little time as possible on trying.

@@ -63,8 +63,8 @@ class DirectWriter:
     async def put(self, name: str, data: bytes | memoryview) -> bool:
         """Try to store an object durably. Return False if the caller must send it to the object server.
 
-        Raises Unavailable if the object server itself has not answered in time. A PUT would wait for it once more,
-        although the caller may have another store.
+        Raises Unavailable if the object server itself has not answered in time. Falling back to a PUT would wait
+        for the same server again, whereas the caller may be able to use another store.
         """
         if len(data) < MIN_DIRECT_SIZE:
             return False

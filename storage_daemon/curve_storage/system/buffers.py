@@ -5,8 +5,8 @@ mappings. Every memoryview and every system call in progress holds a reference t
 free when only the pool references it, and callers release it simply by dropping their views.
 
 Pooled buffers of at least 1 MiB are in transparent huge pages, if the kernel has them. They are then contiguous in
-physical memory, so a direct write of 1 MiB is one segment for the disk instead of 256, which is more than many disks
-take in one request. `python -m bench.micro.direct_io` measures the difference.
+physical memory, so a write of 1 MiB with O_DIRECT is one scatter-gather segment instead of 256, which is more than many
+disks take in one request. `python -m bench.micro.direct_io` measures the difference.
 """
 
 from __future__ import annotations

@@ -12,7 +12,8 @@ The key encrypts each HELLO, which is the only message that carries a token. An 
 but no credential. Nothing protects the other frames from someone who can alter packets.
 
 Connections over `node_sockets` take the same steps in every TLS mode. Nobody can eavesdrop on them, so their HELLOs are
-not encrypted, and the confirmation is simply the start of the key. That spares data processes a slow import.
+not encrypted, and the confirmation is simply the start of the key. That spares data processes the slow import
+of the cipher library.
 """
 
 from __future__ import annotations

@@ -386,7 +386,7 @@ class ServerConnection(ReplyingConnection):
             self.close()
 
     def stalled_seconds(self, now: float) -> float:
-        """Return for how long the calls of this method have found the peer stuck in a frame, or not reading replies."""
+        """Return how long the peer has been stuck in a frame or not reading replies, as sampled at each call."""
         unsent = self.unsent
         has_progressed = self.received != self._received_at_last_check or unsent != self._unsent_at_last_check
         if (self.is_mid_frame() or unsent > 0) and not has_progressed:
@@ -548,7 +548,7 @@ class Server:
             self._server = None
 
     def gather_replies(self) -> None:
-        """Let urgent replies wait for `flush_replies`, so that those to one client share a system call and a wakeup."""
+        """Delay replies with `flush=True` until `flush_replies`, so that those to one client share a system call."""
         self._is_gathering = True
 
     def defer_flush(self, connection: ServerConnection) -> bool:

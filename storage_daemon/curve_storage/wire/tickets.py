@@ -6,6 +6,8 @@ session of the reader's token, so a ticket is useless to every other client.
 
 A ticket is valid until it expires, its issuer is fenced, or its issuer discards any part of the chunk. The issuer must
 discard a range before it stores other data there. A reader then never sees that data, whatever the clocks say.
+
+`write_tickets` has the tickets for writes. They share `add_signature`, `is_signed` and `is_current` with these.
 """
 
 from __future__ import annotations
@@ -111,8 +113,8 @@ def is_current(expires: float, now: float) -> bool:
 def add_signature(purpose: bytes, fields: bytes, keyring: Keyring | None, client: TokenClaims | None) -> bytes:
     """Append the HMAC and the key ID that bind `fields` to the client with this token, if the cluster has tokens.
 
-    `purpose` keeps a signature from being valid for another kind of record. No purpose may begin with another one, and
-    no token's body begins with a letter.
+    `purpose` keeps a signature from being valid for another kind of record. No purpose may begin with another one.
+    Tokens are signed with the same keys, but cannot be confused with these records: their bodies begin with no letter.
     """
     if keyring is None or client is None:
         return fields

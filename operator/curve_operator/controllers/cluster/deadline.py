@@ -31,8 +31,8 @@ def find_deadline(context: PlanContext, phase: Phase, started: datetime) -> date
     """Return the deadline of a phase that began at `started`."""
     if phase is not Phase.RENAMING:
         return started + PHASE_TIMEOUT
-    # Only progress earns time. A large cluster can thus finish its restarts, but gives an intruder who blocks them no
-    # more time than a small one.
+    # The deadline is extended only for restarts that have begun. A large cluster can thus finish its restarts, but
+    # gives an intruder who blocks them no more time than a small one.
     objects = context.observed.objects
     superseded = set(context.settings.superseded_secrets(objects.of_kind(Secret)))
     moved = [
@@ -46,7 +46,7 @@ def find_deadline(context: PlanContext, phase: Phase, started: datetime) -> date
 
 
 def plan_forced_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[str]:
-    """Restart, all at once, what may not have loaded the keys of an overdue phase. Return the names to wait for."""
+    """Restart together the pods that may not have loaded the keys of an overdue phase. Return the names to wait for."""
     waited_for = _plan_etcd_restarts(context, plan, phase)
     # The earlier phases need not restart a pod that has not confirmed. At worst, it loses its connections until its
     # files are updated. But the replacement must not be reported as complete while a pod may accept the old keys.

@@ -54,7 +54,7 @@ def find_unfinished_restarts(settings: ClusterSettings, observed: ObservedCluste
 
 
 def plan_completion(settings: ClusterSettings, observed: ObservedCluster) -> list[Action]:
-    """Return the actions that remove all that still has the old names, however many daemons they restart at once.
+    """Return the actions that remove every use of the Secrets' old names, however many daemons restart at once.
 
     The daemons of a failed node are included, so that they do not go on with the old keys when it returns.
     """
@@ -65,7 +65,7 @@ def plan_completion(settings: ClusterSettings, observed: ObservedCluster) -> lis
     for pod in observed.credentials.pods:
         mounted = [name for volume in pod.spec.volumes for name in volume.secret_names]
         has_old_name = any(_current_name(settings, observed, name) != name for name in mounted)
-        # Those further pods cannot start without the Secrets. Deleting them too would never end.
+        # Pods that a Deployment creates after the Secrets are gone cannot start. Deleting them too would never end.
         can_run = bool(superseded) or pod.status.phase == "Running"
         if _is_operated(pod) and has_old_name and can_run and not pod.is_deleting:
             actions.append(Delete(Pod, pod.name, f"{pod.name} mounts a Secret that has moved to a new name"))

@@ -87,7 +87,7 @@ class ReadHandlers:
         return self._host.lease_valid(group) and not self._host.has_unapplied_commits(group)
 
     def _may_read_extents_now(self, group: int, extents: list[Extent]) -> bool:
-        """Return whether `may_read_now` holds, or fails only because of writes to other chunks.
+        """Return whether the leader has a valid lease, and no unapplied committed entry can change these extents.
 
         Such a write can wait long for its file to be opened, and need not delay all reads of the copyset.
         """

@@ -1,7 +1,8 @@
 """Serve writes from mounts that have a write ticket instead of the volume's token (see `wire.write_tickets`).
 
-The ticket becomes an ordinary write in the name of its issuer. This module checks that the mount may make it. Whether
-the ticket has been used or revoked is decided when the write is applied, by the copyset's `writer_table`.
+The ticket becomes an ordinary write in the name of its issuer. This module checks that the mount may make it. It also
+refuses a ticket that is known to be used or revoked, but the final decision on that is made when the write is applied,
+by the copyset's `writer_table`.
 """
 
 from __future__ import annotations

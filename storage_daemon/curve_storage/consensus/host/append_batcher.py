@@ -1,4 +1,4 @@
-"""Send small, sequential writes to one follower at once and to the other in batches.
+"""Send small writes that arrive one at a time to one follower at once, and to the other in batches.
 
 A write to three replicas needs only the leader's disk and one follower's. If writes arrive one at a time, most of their
 cost is in waking each process and syncing its log. The second follower saves that work by storing many writes together.
@@ -29,7 +29,7 @@ from curve_storage.units import KiB
 
 MAX_DELAY_SECONDS: Final = 0.02
 MAX_HELD_BYTES: Final = 128 * KiB
-"""The size of the entries that are held for one follower. Such a batch is still synced about as fast as one write."""
+"""The total size at which a follower's held entries are sent. It keeps the sync of a batch short."""
 MAX_LONE_WRITE_BYTES: Final = 48 * KiB
 
 
@@ -37,7 +37,7 @@ class _LoneWrite:
     """A lone write that no follower has acknowledged yet.
 
     Attributes:
-        preferred: The only follower that it has been sent to, or 0 if it is a race between both.
+        preferred: The only follower that it has been sent to, or 0 if both got it in a race (see `follower_choice`).
         timer: Ends the wait for the preferred follower. A race has none.
     """
 

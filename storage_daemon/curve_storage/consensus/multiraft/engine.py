@@ -101,7 +101,7 @@ class MultiRaftEngine:
         """The IDs of the groups that have had activity since the caller last cleared this set."""
         self.gather_results: Callable[[], None] = lambda: None
         self.send_results: Callable[[], None] = lambda: None
-        """These two are called before and after a round of applying, which passes results to the listener."""
+        """The hooks before and after a round of applying, with which the host sends that round's replies together."""
         # Counters for the metrics, which the host resets when it publishes them.
         self.applied_entries = self.leaderships = 0
 

@@ -184,7 +184,7 @@ class Storage(Protocol):
         ...
 
     def placeholders(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
-        """Do the same without reading the disk. Only the index, the term and the approximate size of each are set."""
+        """Like `read`, but without disk I/O. Each entry has only its index, its term and its approximate size."""
         ...
 
 

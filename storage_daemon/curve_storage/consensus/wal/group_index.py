@@ -402,7 +402,7 @@ class GroupLog:
         total = 0
         for index in range(low, high + 1):
             entry = LogEntry(index, self.term_at(index), PLACEHOLDER, b"")
-            # Only its record has the size of an external payload, which is large in any case.
+            # The size of an external payload is known only from its record on the disk, so assume that it is large.
             entry.size = max_bytes if index in external else self._lengths[index - self.base_index - 1] - HEADER_SIZE
             total += entry.size
             if entries and total > max_bytes:

@@ -1,6 +1,6 @@
 """The on-disk record format of the write-ahead log (WAL).
 
-A *segment* here is one file of the WAL, which all Raft groups of a disk share.
+A *segment* here is one file of the WAL, which all Raft groups of a process share.
 
 A record starts with a 56-byte little-endian header: magic, type, entry kind, header length, segment sequence number,
 chain, group, term, index, payload length, CRC32C of the data, salt, and CRC32C of the preceding 52 bytes. The data

@@ -1,4 +1,4 @@
-"""Describe each disk as administrators see it, which is as one, however many processes serve it."""
+"""Combine the reports of the processes that serve a disk, so that administrators see a single disk."""
 
 from __future__ import annotations
 

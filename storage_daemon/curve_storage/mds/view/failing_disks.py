@@ -56,7 +56,7 @@ def record_failure(
 
 
 def is_echo(record: ChunkServerRecord, at_ms: int) -> bool:
-    """Return whether a failure at `at_ms` is a known one that another process of the same disk has reported."""
+    """Return whether a failure at `at_ms` duplicates one that another process of the same disk has reported."""
     return any(abs(at_ms - known) < _ECHO_MS for known in (*record.disk_failures, record.forgiven_ms))
 
 

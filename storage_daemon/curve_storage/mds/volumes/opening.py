@@ -143,7 +143,7 @@ class VolumeOpener:
         self._attachments.check_epoch(entry, epoch)
 
     async def _record_writer(self, entry: EntryRecord, host: str) -> EntryRecord:
-        """Record the writer's machine, or "" if it has none. Start a new epoch if the previous writer had another."""
+        """Record the writer's machine, or "" if it has none. Start a new epoch if the machine has changed."""
         needs_new_epoch = _needs_new_epoch(entry, host)
         hosts = entry.hosts
         if host:

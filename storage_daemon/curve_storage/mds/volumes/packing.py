@@ -1,8 +1,8 @@
-"""Keep a volume in few copysets where more would not give it more chunkservers. This module performs no I/O.
+"""Pack a volume's segments into few of the copysets that have the same members. This module performs no I/O.
 
-Only writes to the same copyset share a request, a log entry and a reply. Random writes to a volume in 24 copysets
-therefore cost about twice as much as in one. That is the price of using more chunkservers, but small pools have many
-*twins*: copysets with the same members. With three chunkservers, all copysets are twins.
+Only writes to the same copyset share a request, a log entry and a reply. Random writes therefore cost more CPU time
+the more copysets a volume has. That pays off if the copysets are on different chunkservers, but small pools have many
+*twins*: copysets with the same members. With three chunkservers and three replicas, all copysets are twins.
 
 It makes no difference to any disk which twin gets a segment. So `allocation` chooses a copyset by the room on its
 disks, and this module then picks the twin that the volume already uses. A copyset is moved and rebuilt as a whole, so
@@ -20,7 +20,12 @@ from curve_storage.mds.state.tables import CopysetKey
 
 
 class Twin(NamedTuple):
-    """A copyset that can take a segment. `allocated` is the bytes that all volumes have in it."""
+    """A copyset that can take a segment.
+
+    Attributes:
+        allocated: The bytes that all volumes have allocated in it.
+        has_volume: Whether the volume that needs the segment already uses it.
+    """
 
     key: CopysetKey
     leader: int
@@ -29,9 +34,10 @@ class Twin(NamedTuple):
 
 
 def choose_twin(twins: Sequence[Twin], size: int, limit: int) -> CopysetKey:
-    """Return the twin for `size` more bytes of a volume, preferring those that stay within `limit`.
+    """Return the twin for `size` more bytes of a volume, given that a twin should hold at most `limit` bytes.
 
-    Of equally suitable twins, it is the emptiest, which can take the most further segments, and then the first.
+    Among the twins with room, prefer those that the volume uses, and then those that have the same leader as one of
+    these. Otherwise consider all twins. Of the candidates, return the emptiest, which can take the most segments.
     """
     leaders = {twin.leader for twin in twins if twin.has_volume}
     with_room = [twin for twin in twins if twin.allocated + size <= limit]

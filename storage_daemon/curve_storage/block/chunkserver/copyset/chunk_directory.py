@@ -81,7 +81,7 @@ class ChunkDirectory:
     """The chunks of one copyset replica, whose files are opened on demand.
 
     Args:
-        request_checkpoint: Called with the Raft group when a file has changed, and no log entry may account for that.
+        request_checkpoint: Called with the Raft group when a file has changed, possibly without a log entry.
     """
 
     def __init__(

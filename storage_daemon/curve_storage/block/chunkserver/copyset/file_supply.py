@@ -1,12 +1,13 @@
 """Wait until a chunk file can be opened or created without a sync on the event loop.
 
-Two things can be short, and all copysets of a chunkserver share both:
+A chunkserver can run short of two resources, which all its copysets share:
 
 - Descriptors. A file that has changed cannot be closed before it is synced (see `OpenFiles`).
 - *Staged* files, which are the only free chunk files that a new chunk may take. Staging syncs a directory. The pool's
   worker keeps a stock, but a burst of new chunks can use it up.
 
-Waiting only saves time. Without it, or when it has timed out, the event loop does those syncs itself.
+Correctness does not depend on this wait. If it is skipped or times out, the event loop does those syncs itself, which
+delays all other copysets.
 """
 
 from __future__ import annotations

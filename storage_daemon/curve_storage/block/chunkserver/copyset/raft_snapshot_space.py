@@ -182,7 +182,7 @@ class ReceiverSpace:
 
     @contextmanager
     def _failing_the_replica(self) -> Iterator[None]:
-        """Stop the chunkserver if a sync of the replica's own directory fails. The next checkpoint would not notice."""
+        """Stop the chunkserver if a sync of the replica's own directory fails. A later sync would hide the error."""
         copyset = self._copyset
         try:
             yield

@@ -130,7 +130,7 @@ class CopysetContext:
         self.on_slow_open: Callable[[int, int], None] = lambda _group, _attempt: None
         """Called while the disk takes too long to open a chunk file. See `FileOpener`."""
         self.request_checkpoint: Callable[[int], None] = lambda _group: None
-        """Called when a copyset's files have changed without a log entry, as they do in a repair."""
+        """Called with the group when a copyset's files have changed without a log entry, as they do in a repair."""
         self.peers: PeerReplicas | None = None
         """The source of blocks from other replicas. It is None until the network has been set up."""
 

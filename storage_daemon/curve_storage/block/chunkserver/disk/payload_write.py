@@ -72,7 +72,7 @@ class ChunkPayloadWrite:
         fs = os.statvfs(self.file)
         if fs.f_bavail * fs.f_frsize < needed + min(_MIN_FREE_BYTES, fs.f_blocks * fs.f_frsize // 200):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.file))
-        # An allocation makes the event loop wait for the file's direct writes in progress, so do it only once.
+        # An allocation makes the event loop wait for the file's O_DIRECT writes in progress, so do it only once.
         if has_holes:
             os.posix_fallocate(self._handle.fd, 0, FILE_SIZE)
 

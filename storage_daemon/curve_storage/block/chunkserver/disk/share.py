@@ -1,4 +1,4 @@
-"""Keep dividing a disk's chunk files among its processes while they run.
+"""Rebalance a disk's chunk files among its processes while they run.
 
 A process's *share* is the number of chunk files that it may have. Shares are equal, unless a process stores too much
 for that. Its share then grows with its data, and the others hand free files over. A process therefore runs out of chunk
@@ -89,7 +89,8 @@ class DiskFiles:
     def settle(self) -> bool:
         """Limit the disk to the files that exist, unless its size is final already. Return whether it has shrunk.
 
-        It keeps as many as it had at the start, because the MDS has promised them to volumes.
+        A process calls this when it must stop preallocating. Only the first call has an effect; later ones return
+        False. The disk keeps as many files as it had at the start, because the MDS has promised them to volumes.
         """
         if self._settled[0]:
             return False

@@ -25,7 +25,7 @@ _TIMEOUT_SECONDS = 4.0
 _REUSE_SECONDS = 0.25
 """How long a page is reused. The endpoint is unauthenticated, and a flood must not reach the processes."""
 _NOT_ADDED = ("_info", "_seconds", "_read_only", "_stalled", "_blocking_group")
-"""The endings of the names of gauges for which the disk has the highest value of its processes, and not their sum."""
+"""The name suffixes of the gauges that are combined by taking the maximum over the processes, instead of the sum."""
 
 
 class DiskEndpoint(HttpServer):
@@ -82,7 +82,7 @@ async def _fetch(port: int, path: str) -> Response:
 
 
 def _combine_probes(bodies: Sequence[bytes]) -> Response:
-    """Return the distinct lines: "ok", and those about hung loops that a restart would not help."""
+    """Merge successful probe responses into their distinct lines: "ok", and any warnings about hung loops."""
     lines = dict.fromkeys(line for body in bodies for line in body.splitlines(keepends=True))
     return Response(200, b"".join(lines))
 

@@ -73,7 +73,10 @@ def _is_registered(directory: Path) -> bool:
 
 
 def run(config: ChunkServerConfig) -> int:
-    """Serve the disk with `config.processes` processes, and return the exit code. This returns in each of them too."""
+    """Serve the disk with `config.processes` processes, and return the exit code.
+
+    Like `os.fork`, this returns in the supervisor and in each child, each time with that process's exit code.
+    """
     sizes = _prepare_disk(config)
     supervisor = os.getpid()
     with ExitStack() as reservations:
@@ -129,7 +132,8 @@ def _process_config(config: ChunkServerConfig, number: int, http_port: int) -> C
     _, disk_http_port = split_address(config.http)
     # With port 0, each process lets the kernel choose.
     distance = data_ports(first_port, disk_http_port, count)[number - 1] - first_port if first_port else 0
-    # Unlike the memory, the limit of file descriptors is each process's own, and each applies it itself.
+    # Divide only the limit that results from the memory, which all processes share. Each process has its own limit of
+    # file descriptors, and applies it itself.
     open_chunks = open_file_limit(config.open_chunks, process_limits()._replace(descriptors=resource.RLIM_INFINITY))
     return config.model_copy(
         update={

@@ -14,6 +14,8 @@ blocks are written or erased, they are free in the index, and must be *reserved*
 other task runs between the end of a transaction and the return to its caller, so it is enough to reserve them before
 the next `await`.
 
+In an *upload*, a mount writes most of the data instead (see `uploads`). Its commit then continues like a put.
+
 A writer that was fenced without noticing has a stale index, so a reply that is based on the index alone first waits for
 `_pages.sync`. That always writes or reads the volume, which fails for a fenced writer.
 """

@@ -145,7 +145,7 @@ class Uploads:
 
 
 def _covers(upload: _Upload, receipts: list[Receipt], rest: bytes) -> bool:
-    """Return whether every byte of the object is new. Any other could still be that of another file system."""
+    """Return whether the receipts and `rest` cover the object. A gap could expose another file system's old data."""
     written = sum(write.length for write in upload.writes)
     return [receipt.write for receipt in receipts] == upload.writes and written + len(rest) == upload.size
 
