@@ -219,3 +219,26 @@ async def test_entries_that_need_no_further_descriptor_are_applied_while_no_head
     deletion = commands.delete_volume(5, chunks)
     await asyncio.wait_for(apply_like_raft(machine, [deletion]), 1)
     assert not machine.chunks.must_wait_for_checkpoint
+
+
+async def test_repair_of_a_corrupt_block_by_a_killed_process_is_synced_before_a_peer_relies_on_it(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = Replica(parts, tmp_path)
+    replica.write(1, 0, 1)
+    file = replica.machine.chunks.get(1)
+    file.mark_corrupted([0])
+    await replica.machine.checkpoint()
+    replica.machine.install(1, 0, [1], block(1))
+    # The process is killed between writing the checksums and syncing them.
+    file.flush()
+    restarted = replica.disk.load()
+    await restarted.open_chunk(1)
+    synced = record_syncs(monkeypatch)
+    request = FetchRequest(restarted.group, 1, 0, BLOCK_SIZE, 0, durable=True)
+    await ensure_durable(restarted, request)
+    assert not restarted.chunks.get(1).bad
+    assert str(file.path) in synced
+    synced.clear()
+    await ensure_durable(restarted, request)
+    assert not synced

@@ -117,6 +117,8 @@ class ChunkDirectory:
         """Whether the replica was removed. Its files have then been moved away, and a new replica may use the path."""
         self.fetched: set[int] = set()
         """The chunks with blocks that came from a peer since the last checkpoint, which a power failure would lose."""
+        self.inherited: set[int] = set()
+        """The chunks whose files an earlier process left. After a kill, its repairs may not be on the disk."""
         self.fetch_invalidations = 0
         """How often `invalidate_fetches` was called."""
         self.has_unsynced_names = True
@@ -137,6 +139,7 @@ class ChunkDirectory:
         self.missing.load(meta, present)
         self._dirty = []
         self.fetched.clear()
+        self.inherited = set(present)
         # In `meta`, the owner 0 means unknown.
         self._owners = {chunk: owner for chunk, owner in zip(meta.missing_chunks, meta.owners, strict=False) if owner}
 

@@ -156,7 +156,15 @@ async def ensure_durable(copyset: Copyset, request: FetchRequest) -> Copyset:
     Raises:
         StoreReadOnly, DiskFailed: The checkpoint failed.
     """
-    if request.durable and request.chunk in copyset.chunks.fetched:
+    if not request.durable:
+        return copyset
+    chunks = copyset.chunks
+    if request.chunk in chunks.inherited:
+        # Nothing records which blocks the earlier process repaired, so assume that it repaired some.
+        if (chunk := chunks.get(request.chunk)) is not None:
+            chunks.mark_fetched(chunk)
+        chunks.inherited.discard(request.chunk)
+    if request.chunk in chunks.fetched:
         await copyset.checkpoint()
     return copyset
 
