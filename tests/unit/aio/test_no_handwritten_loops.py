@@ -23,6 +23,7 @@ _TASK_STEP = "It belongs to a backup or restore task, which ends, and whose supe
 _LEASE = "It lasts for one lease of a mount. An error must end the lease, which expires if the loop hangs."
 ALLOWED = {
     "curve_storage/client/routing.py:_search": _REQUEST,
+    "curve_storage/fs/client/data/reader.py:_load_chunk": _REQUEST,
     "curve_storage/fs/client/meta/client.py:execute": _REQUEST,
     "curve_storage/fs/maintenance/garbage.py:_delete_names": _REQUEST,
     "curve_storage/snapshotclone/steps/volume_steps.py:flatten": _TASK_STEP,

@@ -37,7 +37,8 @@ async def test_time_is_not_skipped_while_a_thread_works() -> None:
 
 def test_real_clocks_are_restored() -> None:
     real = time.monotonic
+    system = SystemClock.monotonic
     with skipping_idle_time():
         asyncio.run(asyncio.sleep(1))
     assert time.monotonic is real
-    assert SystemClock.monotonic is real
+    assert SystemClock.monotonic is system
