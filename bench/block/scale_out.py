@@ -1,6 +1,6 @@
 """Measure how one volume's throughput grows with the processes of its disks: `python -m bench.block.scale_out`.
 
-Two clusters of three disks take turns, with one and with four processes for each disk. Every process is limited to the
+Two clusters of three disks are measured alternately, with one and with four processes per disk. Each process gets the
 same small share of a core, so that a small machine stands in for servers with enough cores. The requests are random
 and the queues deep, because a sequential writer keeps only the copyset of its current chunk busy.
 

@@ -44,7 +44,7 @@ class ReplicaServer(Protocol):
 
 
 def run(name: str, description: str, model: type[ConfigT], work: Callable[[ConfigT], int]) -> None:
-    """Load the configuration, pass it to `work`, and exit with the code that it returns, or with that of its error."""
+    """Run a daemon's main function `work` with the file given by `--config`, and exit with its status."""
     parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
     parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     arguments = parser.parse_args()

@@ -26,7 +26,7 @@ def batches_have_no_deadline(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A write waits for the preferred follower however slow it is", BATCHED_APPENDS, "slow disk")
 def leaders_wait_for_the_preferred_follower(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(append_batcher, "PATIENCE_SECONDS", 60.0)
+    patch.setattr(append_batcher, "ACK_WAIT_SECONDS", 60.0)
 
 
 @mutation("A follower stays preferred after it was late", BATCHED_APPENDS, "slow disk")
@@ -55,7 +55,7 @@ def slow_races_count(patch: pytest.MonkeyPatch) -> None:
     record = FollowerChoice.record_race
 
     def record_as_fast(self: FollowerChoice, winner: int, seconds: float, now: float) -> None:
-        record(self, winner, min(seconds, follower_choice.PATIENCE_SECONDS), now)
+        record(self, winner, min(seconds, follower_choice.ACK_WAIT_SECONDS), now)
 
     patch.setattr(FollowerChoice, "record_race", record_as_fast)
 

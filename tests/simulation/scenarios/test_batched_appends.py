@@ -13,7 +13,7 @@ import pytest
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.consensus.host import append_batcher
 from curve_storage.consensus.host.append_batcher import MAX_DELAY_SECONDS
-from curve_storage.consensus.host.follower_choice import PATIENCE_SECONDS, PREFERENCE_SECONDS
+from curve_storage.consensus.host.follower_choice import ACK_WAIT_SECONDS, PREFERENCE_SECONDS
 from curve_storage.units import BLOCK_SIZE
 from tests.simulation.cluster.administrator import Administrator, run_to_end
 from tests.simulation.cluster.world import StorageMachine, World
@@ -26,7 +26,7 @@ SLOWER_DISK_SECONDS = 0.0008
 NORMAL_WRITE_SECONDS = 0.002
 """The longest write with either of those disks. The simulator adds up to a millisecond to each sync."""
 NEVER_LATE_DISK_SECONDS = 0.0018
-"""A disk that makes most writes take longer than that, but does not exhaust the leader's patience."""
+"""A disk that makes most writes take longer than that, but less than ACK_WAIT_SECONDS."""
 
 
 class FastSite(Site):
@@ -140,7 +140,7 @@ def test_fault_of_the_preferred_follower_delays_one_write_briefly(fault: str) ->
         FAULTS[fault](site)
         durations = await site.write(100)
         assert count_slow(durations) == 1
-        assert max(durations) <= PATIENCE_SECONDS + NORMAL_WRITE_SECONDS
+        assert max(durations) <= ACK_WAIT_SECONDS + NORMAL_WRITE_SECONDS
 
     run(scenario)
 
@@ -175,7 +175,7 @@ def test_followers_are_compared_again_after_a_second() -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         # A write that happens to queue behind another sync must not end the preference instead.
-        patch.setattr(append_batcher, "PATIENCE_SECONDS", 3 * PATIENCE_SECONDS)
+        patch.setattr(append_batcher, "ACK_WAIT_SECONDS", 3 * ACK_WAIT_SECONDS)
         run(scenario)
 
 
@@ -184,7 +184,7 @@ def test_erratic_followers_delay_few_writes() -> None:
         # Relying on either follower all the time would delay about one write in twelve.
         site.set_disk(site.far, *[FAST_DISK_SECONDS] * 10, 0.004)
         site.set_disk(site.near, *[FAST_DISK_SECONDS] * 12, 0.004)
-        delayed = [each for each in await site.write(300) if each > PATIENCE_SECONDS]
+        delayed = [each for each in await site.write(300) if each > ACK_WAIT_SECONDS]
         assert len(delayed) <= 15
 
     run(scenario)

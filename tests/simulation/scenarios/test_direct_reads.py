@@ -417,7 +417,7 @@ def test_mount_that_cannot_reach_a_chunkserver_reads_through_the_object_server_w
 
 
 SCENARIOS = {"ticket attacks": attacks, "reused blocks": reused_blocks}
-"""The scenarios that must detect a mutation, by its focus."""
+"""The scenarios that detect mutations, by the name with which a mutation selects one."""
 
 
 async def encrypted_ranges(scenario: Scenario) -> None:

@@ -611,4 +611,4 @@ SCENARIOS = {
     "blocked uploads": partial(blocked_uploads, "commit"),
     "write tickets and takeovers": takeover,
 }
-"""The scenarios that must detect a mutation, by its focus."""
+"""The scenarios that detect mutations, by the name with which a mutation selects one."""

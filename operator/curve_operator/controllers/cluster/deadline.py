@@ -85,7 +85,7 @@ def _plan_etcd_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[
 
 
 def _plan_unconfirmed_restarts(context: PlanContext, plan: Plan) -> list[str]:
-    """Restart each pod that has not confirmed the revocation, but only once."""
+    """Plan one restart of each pod that has not confirmed that it refuses the old credentials."""
     waited_for = []
     for pod in confirmation.list_unconfirmed(context.settings, context.observed, Phase.REVOKING):
         # The report of an etcd member does not show what it trusts.

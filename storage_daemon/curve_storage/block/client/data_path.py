@@ -105,7 +105,7 @@ class DataPath:
         )  # fmt: skip
 
     async def revoke(self, write: ChunkMeta) -> None:
-        """Make sure that a delegated write is not applied from now on, by using its number for a discard.
+        """Cancel a write that another client was allowed to send, by sending a discard with its sequence number.
 
         The copyset applies whichever of the two comes first. If the session has been reopened, the discard has a higher
         generation, and fences the write instead.

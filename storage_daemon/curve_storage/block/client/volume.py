@@ -255,7 +255,7 @@ class BlockVolume:
         self._data.sequence(write.group).end(write.seq)
 
     async def revoke_delegated(self, write: ChunkMeta) -> None:
-        """Make sure that a delegated write is not applied from now on. Its range then has undefined contents."""
+        """Cancel a write that another client was allowed to send. Its range then has undefined contents."""
         await self._data.revoke(write)
         self._reads.touch(write.group, write.chunk, write.offset, write.length)
 

@@ -8,7 +8,7 @@ write is in flight. Concurrent writes form batches by themselves. `follower_choi
 which gets a lone write at once. The other follower's message is *held* until the first of these events:
 
 - The oldest held message is MAX_DELAY_SECONDS old, or MAX_HELD_BYTES have accumulated.
-- The preferred follower has not acknowledged a write within PATIENCE_SECONDS.
+- The preferred follower has not acknowledged a write within ACK_WAIT_SECONDS.
 - Any other message is sent to that follower, such as a heartbeat, a large write, or the commit index that it needs in
   order to serve a read. The held messages go first, so that the order is kept.
 
@@ -21,7 +21,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from curve_storage.consensus.host.follower_choice import PATIENCE_SECONDS, FollowerChoice
+from curve_storage.consensus.host.follower_choice import ACK_WAIT_SECONDS, FollowerChoice
 from curve_storage.consensus.host.metrics import HostMetrics
 from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.raft.messages import APPEND, APPEND_REPLY, Message
@@ -107,7 +107,7 @@ class AppendBatcher:
                 self._send_in_order(member_id, messages, now)
             return
         self._send_in_order(write.preferred, outgoing[write.preferred], now)
-        write.timer = self._call_later(PATIENCE_SECONDS, self.stop_waiting)
+        write.timer = self._call_later(ACK_WAIT_SECONDS, self.stop_waiting)
         other = write.choice.other_than(write.preferred)
         self._hold(other, outgoing[other][0], write.size, now)
 
@@ -173,7 +173,7 @@ class AppendBatcher:
     def _is_write_in_flight(self, now: float) -> bool:
         write = self._in_flight
         # A race has no timer, and may never be answered. It is ignored once it is too slow to count.
-        return write is not None and (write.timer is not None or now - write.sent_at <= PATIENCE_SECONDS)
+        return write is not None and (write.timer is not None or now - write.sent_at <= ACK_WAIT_SECONDS)
 
     def _needs_only_one_follower(self, append: Message) -> bool:
         """Return whether the group waits for nothing but this append, and either follower can commit it."""

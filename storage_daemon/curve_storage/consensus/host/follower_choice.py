@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PATIENCE_SECONDS: Final = 0.003
+ACK_WAIT_SECONDS: Final = 0.003
 """How long the preferred follower has to acknowledge a write, before the write is sent to the other one too.
 
 A race that takes longer does not count. Slow disks and distant followers therefore always get their writes at once.
@@ -55,7 +55,7 @@ class FollowerChoice:
 
     def record_race(self, winner: int, seconds: float, now: float) -> None:
         """Record that `winner` was the first to acknowledge a write, `seconds` after it was sent to both."""
-        if seconds > PATIENCE_SECONDS:
+        if seconds > ACK_WAIT_SECONDS:
             return
         self._update_budget(0.0)
         self._races += 1
@@ -68,13 +68,13 @@ class FollowerChoice:
     def record_write(self, seconds: float) -> None:
         """Record that a write was acknowledged `seconds` after it was sent to the preferred follower alone."""
         # Anything longer is a stall of this process, which kept the timer from running and would delay a race too.
-        self._update_budget(min(seconds, PATIENCE_SECONDS) - self._mean_race_seconds)
+        self._update_budget(min(seconds, ACK_WAIT_SECONDS) - self._mean_race_seconds)
         if self._budget_seconds < 0:
             self._preferred = 0
 
     def record_failure(self) -> None:
-        """Record that the preferred follower has not acknowledged a write within PATIENCE_SECONDS."""
-        self._update_budget(PATIENCE_SECONDS)
+        """Record that the preferred follower has not acknowledged a write within ACK_WAIT_SECONDS."""
+        self._update_budget(ACK_WAIT_SECONDS)
         self._preferred = 0
 
     def _update_budget(self, delay_seconds: float) -> None:

@@ -99,7 +99,7 @@ class PayloadLoader:
                 del self._queues[group]
 
     async def _load_entries(self, group: Group, message: Message) -> bool:
-        """Replace a message's placeholders with complete entries, and return whether it may still be sent."""
+        """Read from disk the log entries that a Raft message lacks, and return whether it may still be sent."""
         if not _has_placeholders(message):
             return self._leads(group, message.term)
         entries = await self._read_log(

@@ -247,7 +247,7 @@ class ChunkPool:
     # ---- Taking and recycling files
 
     def needs_staging(self, count: int) -> bool:
-        """Return whether to call `stage` before taking `count` files, because `take` would otherwise sync a directory.
+        """Return whether too few free chunk files are ready, so that taking `count` would block on a directory sync.
 
         The last free files are left to `take`, which cannot use those that a thread is staging.
         """
