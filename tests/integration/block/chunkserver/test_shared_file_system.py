@@ -1,8 +1,9 @@
-"""Tests that pools whose size is a percentage stay away from the kubelet's eviction thresholds, on real ext4."""
+"""Tests for the space that pools take on real ext4, which must stay away from the kubelet's eviction thresholds."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,11 +12,12 @@ from types import SimpleNamespace
 import pytest
 
 from curve_storage.block.chunkserver.config import ChunkFilesConfig
-from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
+from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE, ChunkFile
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
+from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX, LAYER_PREFIX
 from curve_storage.errors import ConfigError, NoSpace
 from curve_storage.system import headroom
-from curve_storage.units import GiB, MiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, MiB
 
 LOG_SIZE = 512 * MiB
 
@@ -157,3 +159,35 @@ def test_dedicated_disk_is_used_in_full_unless_it_is_the_nodes_own(disk: Path, m
         assert open_pool(disk, "95%").status().target * FILE_SIZE < 7 * GiB
     settle(open_pool(disk, "95%"))
     assert available(disk) < 0.06
+
+
+def allocatable_bytes(disk: Path) -> int:
+    """Return the free space according to ext4's allocator. Unlike `statvfs`, it omits what is set aside for files."""
+    device = os.stat(disk).st_dev
+    name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve().name
+    groups = Path("/proc/fs/ext4", name, "mb_groups").read_text()
+    return BLOCK_SIZE * sum(int(free) for free in re.findall(r"^#\d+\s*: (\d+)", groups, re.MULTILINE))
+
+
+@pytest.mark.parametrize("prefix", [LAYER_PREFIX, CHUNK_PREFIX])
+def test_open_sparse_files_take_only_the_space_of_their_blocks(disk: Path, prefix: str) -> None:
+    """Otherwise, scattered writes to a large volume exhaust a nearly empty disk, and a checkpoint's sync fails."""
+    pool = ChunkPool(disk / "pool", ChunkFilesConfig(size=GiB, sparse=True), lambda error: None)
+    pool.scan(0)
+    settle(pool)
+    before = allocatable_bytes(disk)
+    files = []
+    for chunk in range(16):
+        path = disk / f"{prefix}{chunk:016x}"
+        pool.take(path)
+        file = ChunkFile(path, 1, chunk)
+        files.append(file)
+        for offset in range(0, CHUNK_SIZE, MiB):
+            assert file.write(offset, b"x" * BLOCK_SIZE)
+        # The kernel may write the pages back before the checkpoint.
+        os.fdatasync(file.fd)
+        os.fdatasync(file.flush().handle.fd)
+    taken = before - allocatable_bytes(disk)
+    # A failed assertion would keep the files open, and the file system could not be unmounted.
+    del file, files
+    assert taken < 4 * MiB

@@ -58,6 +58,7 @@ _BITMAP_SIZE: Final = BLOCKS // 8
 _CRC: Final = Struct("<I")
 _CRC_AT: Final = _HEADER.size + _BITMAP_SIZE
 _SECTOR_SIZE: Final = 512
+_STAT_BLOCK_SIZE: Final = 512
 _BACKUP_AT: Final = 2 * _SECTOR_SIZE
 _HALF_BITMAP_SIZE: Final = _BITMAP_SIZE // 2
 _BLANK_TABLE: Final = bytes(TABLE_SIZE)
@@ -149,6 +150,14 @@ def block_checksums(data: Buffer) -> bytes:
     return array("I", [crc32c(view[at : at + BLOCK_SIZE]) or 1 for at in range(0, len(view), BLOCK_SIZE)]).tobytes()
 
 
+def is_sparse(path: Path) -> bool:
+    """Return whether a chunk file has holes. May raise OSError.
+
+    Every layer has them. So does an ordinary chunk file if `chunk_files.sparse` was ever set, or if it was copied.
+    """
+    return path.stat().st_blocks * _STAT_BLOCK_SIZE < FILE_SIZE
+
+
 class ChunkFile:
     """An open chunk file, with its header and checksum table in memory.
 
@@ -166,8 +175,9 @@ class ChunkFile:
     """
 
     __slots__ = (
-        "_bitmap", "_changed_pages", "_dirty_blocks", "_flushed_header", "_raw_table", "bad", "corrupted", "dirty",
-        "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "version", "volume",
+        "_bitmap", "_changed_pages", "_dirty_blocks", "_flushed_header", "_is_sparse", "_raw_table", "bad",
+        "corrupted", "dirty", "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "version",
+        "volume",
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
@@ -175,6 +185,7 @@ class ChunkFile:
         self.path = path
         self.handle = FileHandle(path)
         self.fd = self.handle.fd
+        self._is_sparse = is_sparse(path)
         self.group = group
         self.id = chunk
         self.volume = volume
@@ -281,6 +292,8 @@ class ChunkFile:
         """
         length = len(payload)
         block = offset >> _SHIFT
+        if self._is_sparse and not all(self.table[block : block + (length >> _SHIFT)]):
+            self._allocate(DATA_START + offset, length)
         try:
             write_buffered(self.fd, payload, DATA_START + offset)
         except OSError as error:
@@ -300,6 +313,17 @@ class ChunkFile:
             self.set_checksums(offset, block_checksums(payload))
         self._count_dirty_blocks(block, block + (length >> _SHIFT))
         return True
+
+    def _allocate(self, position: int, length: int) -> None:
+        """Allocate exactly this range of a sparse file, before it is written.
+
+        If the allocation is left to the writeback, ext4 sets up to 8 MiB aside around the range until the file is
+        closed. `statvfs` does not show that space. Thousands of open files can thus exhaust a nearly empty disk, and a
+        sync then fails with ENOSPC, which is fatal.
+        """
+        # The write reports a full or failed disk.
+        with suppress(OSError):
+            os.posix_fallocate(self.fd, position, length)
 
     def _count_dirty_blocks(self, block: int, end: int) -> None:
         while block < end:
@@ -395,6 +419,8 @@ class ChunkFile:
         """Write the changed pages of the head to the page cache, for the caller to sync. May raise OSError."""
         self.version += 1
         header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, self.group, self.id, self.volume, self.sn) + self._bitmap
+        if self._is_sparse and not self._flushed_header:
+            self._allocate(0, DATA_START)
         if header != self._flushed_header:
             self._write_head_part(_header_page(header), 0)
             self._flushed_header = header

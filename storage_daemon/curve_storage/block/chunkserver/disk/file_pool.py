@@ -435,6 +435,8 @@ class ChunkPool:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             # Allocate the header and the table now, because a checkpoint must be able to write them on a full disk.
+            # The write alone would make ext4 set much more space aside (see `ChunkFile._allocate`).
+            os.posix_fallocate(descriptor, 0, DATA_START)
             blank_head(descriptor, path)
         except OSError:
             path.unlink()

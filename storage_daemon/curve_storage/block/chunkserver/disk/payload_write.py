@@ -23,6 +23,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import (
     FILE_SIZE,
     FileHandle,
     block_checksums,
+    is_sparse,
     write_buffered,
 )
 from curve_storage.consensus.api import Buffer
@@ -65,8 +66,7 @@ class ChunkPayloadWrite:
 
     def _ensure_space(self) -> None:
         """Raise OSError if `write` could run out of space, which is fatal because the log record lacks the payload."""
-        # A file has holes if `chunk_files.sparse` was ever set, or if it was copied.
-        has_holes = self.file.stat().st_blocks * 512 < FILE_SIZE
+        has_holes = is_sparse(self.file)
         # Even allocated blocks need free space if they are shared with a reflink copy or a file system's snapshot.
         needed = FILE_SIZE if has_holes else len(self._data)
         fs = os.statvfs(self.file)
