@@ -20,8 +20,8 @@ from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.free_space import FreeSpace
 from curve_storage.block.chunkserver.disk.share import Share, divide
-from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import combine_credentials, combine_metrics
+from curve_storage.block.chunkserver.processes.initial_distribution import distribute_chunk_files
 from curve_storage.block.chunkserver.processes.supervisor import check_process_count, directory_of
 from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.errors import ConfigError, Corruption
@@ -39,7 +39,7 @@ def disk(data: Path, size: str | int, processes: int, **more: object) -> ChunkSe
 
 
 def assign(config: ChunkServerConfig) -> list[Share]:
-    return shares.assign(config, [directory_of(config.data, n) for n in range(1, config.processes + 1)])
+    return distribute_chunk_files(config, [directory_of(config.data, n) for n in range(1, config.processes + 1)])
 
 
 def preallocate(config: ChunkServerConfig, sizes: Sequence[Share | None]) -> list[ChunkPool]:

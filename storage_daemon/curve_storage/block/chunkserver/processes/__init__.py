@@ -7,6 +7,6 @@ also that of the disk, and the MDS shows and administers all of them under it.
 The processes start and end together. A *supervisor* forks them, and serves no data itself.
 
 - `supervisor`: starts the processes, and ends all of them when one exits.
-- `shares`: gives each its first share of the disk's chunk files.
+- `initial_distribution`: divides the disk's chunk files among them before they start.
 - `endpoint`: answers probes and scrapes for the whole disk.
 """

@@ -22,8 +22,8 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.block.chunkserver.disk.open_limit import open_file_limit, process_limits
 from curve_storage.block.chunkserver.disk.share import Share
-from curve_storage.block.chunkserver.processes import shares
 from curve_storage.block.chunkserver.processes.endpoint import LOOPBACK, DiskEndpoint
+from curve_storage.block.chunkserver.processes.initial_distribution import distribute_chunk_files
 from curve_storage.clock import SystemClock
 from curve_storage.errors import ConfigError
 from curve_storage.model.disk_processes import MAX_PROCESSES, data_ports
@@ -77,12 +77,12 @@ def run(config: ChunkServerConfig) -> int:
 
     Like `os.fork`, this returns in the supervisor and in each child, each time with that process's exit code.
     """
-    sizes = _prepare_disk(config)
+    shares = _prepare_disk(config)
     supervisor = os.getpid()
     with ExitStack() as reservations:
-        http_ports = [reservations.enter_context(_reserve_port()).getsockname()[1] for _ in sizes]
+        http_ports = [reservations.enter_context(_reserve_port()).getsockname()[1] for _ in shares]
         numbers: dict[int, int] = {}
-        for number, (share, http_port) in enumerate(zip(sizes, http_ports, strict=True), start=1):
+        for number, (share, http_port) in enumerate(zip(shares, http_ports, strict=True), start=1):
             pid = os.fork()
             if pid == 0:
                 syscalls.die_with_parent(supervisor)
@@ -101,7 +101,7 @@ def _prepare_disk(config: ChunkServerConfig) -> list[Share]:
             locks.callback(os.close, identity.lock(directory))
             identity.load(directory)
         fsync_directory(config.data)
-        return shares.assign(config, directories)
+        return distribute_chunk_files(config, directories)
 
 
 @contextmanager

@@ -1,6 +1,7 @@
-"""Count a disk's chunk files before its processes start, and give each its first share (see `disk.share`).
+"""Count a disk's chunk files and distribute the free ones, before its processes start.
 
-`chunk_files.size` is the size of the whole disk.
+`chunk_files.size` is the size of the whole disk. `disk.share` decides how many files each process gets, here and while
+the processes run.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ class _Holdings(NamedTuple):
     free: FreeFiles
 
 
-def assign(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share]:
-    """Return the share of the process in each data directory, and distribute the free chunk files accordingly.
+def distribute_chunk_files(config: ChunkServerConfig, directories: Sequence[Path]) -> list[Share]:
+    """Distribute the free chunk files among the processes' data directories, and return the share of each.
 
     The directories must be locked.
 
