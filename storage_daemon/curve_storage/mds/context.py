@@ -143,16 +143,16 @@ class MdsContext:
         """Return the IDs of the chunkservers that hold copysets of the pool."""
         return sorted(self.tables.members_in.get(pool.id, ()))
 
-    def total_usage(self, processes: Iterable[ChunkServerRecord]) -> tuple[int, int]:
+    def disk_usage(self, processes: Iterable[ChunkServerRecord]) -> tuple[int, int]:
         """Return the (capacity, used) bytes of a disk's processes together.
 
         Only this tells how full a disk is, because a process that needs more space takes it from the others.
         """
-        usages = [self.disk_usage(each.id) for each in processes]
+        usages = [self.process_usage(each.id) for each in processes]
         return sum(capacity for capacity, _ in usages), sum(used for _, used in usages)
 
-    def disk_usage(self, chunkserver: int) -> tuple[int, int]:
-        """Return a chunkserver's (capacity, used) bytes from its last heartbeat.
+    def process_usage(self, chunkserver: int) -> tuple[int, int]:
+        """Return the (capacity, used) bytes of one process of a disk, from its last heartbeat.
 
         Before the first heartbeat, return the capacity that is stored in etcd, and 0 used bytes.
         """

@@ -233,7 +233,7 @@ def _check_space(context: MdsContext, reserve: SpaceReserve) -> Iterable[HealthR
     for pool in context.tables.pools.values():
         total = used = 0
         for member in context.members_of_pool(pool):
-            capacity, taken = context.disk_usage(member)
+            capacity, taken = context.process_usage(member)
             total += capacity
             used += taken
         if total and used / total >= NEARLY_FULL:

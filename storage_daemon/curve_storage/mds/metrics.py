@@ -254,7 +254,7 @@ def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterato
         counts[record.kind, online] += 1
         nodes = [view.nodes[each.id] for each in processes]
         labels = record.disk_id, record.machine, record.zone, _KINDS[record.kind]
-        capacity, used = context.total_usage(processes)
+        capacity, used = context.disk_usage(processes)
         yield _DISK_INFO.sample(1, *labels, record.address, record.disk_path, record.version)
         yield _DISK_UP.sample(online is OnlineState.ONLINE and not any(each.failed for each in nodes), *labels)
         yield _DISK_DRAINING.sample(any(each.draining for each in nodes), *labels)

@@ -43,10 +43,8 @@ class PoolSpace:
 
     def pool_used(self, pool: PoolRecord) -> int:
         """Return the used bytes of the pool's disks, after replication."""
-        # `disk_usage` returns (capacity, used).
-        return (
-            sum(self._context.disk_usage(member)[1] for member in self._context.members_of_pool(pool)) // pool.replicas
-        )
+        usages = map(self._context.process_usage, self._context.members_of_pool(pool))
+        return sum(used for _capacity, used in usages) // pool.replicas
 
     def pool_capacity(self, pool: PoolRecord, *, with_offline: bool = False) -> int:
         """Return the usable capacity of the pool in bytes, after replication."""
@@ -60,7 +58,7 @@ class PoolSpace:
                 continue
             is_lost = not with_offline and self._context.monitor.online(member, now) is OnlineState.OFFLINE
             disks = lost if is_lost else present
-            disks.append(capacity.Disk(record.zone, record.machine, self._context.disk_usage(member)[0]))
+            disks.append(capacity.Disk(record.zone, record.machine, self._context.process_usage(member)[0]))
         # Lost disks count only if the pool cannot be placed without them while a majority still serves. Otherwise three
         # nodes with one down would have no capacity at all.
         counted = capacity.counted_disks(present, lost, pool.replicas, pool.zones)

@@ -163,7 +163,7 @@ class Member:
         work.close()
         self.engine.finish_prefetch(group)
 
-    def hold_for_payloads(self, group: Any, messages: list[Any]) -> list[Any]:
+    def hold_until_loaded(self, group: Any, messages: list[Any]) -> list[Any]:
         """Hold nothing back, because a follower sends no entries."""
         return messages
 

@@ -222,7 +222,7 @@ class Node:
     def failed(self, token: Any, error: CurveError) -> None:
         pass
 
-    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+    def hold_until_loaded(self, group: Group, messages: list[Message]) -> list[Message]:
         return load_placeholders(group, messages)
 
     def members_changed(self, group: Group) -> None:

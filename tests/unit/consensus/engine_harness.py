@@ -143,7 +143,7 @@ class Member:
     def failed(self, token: Any, error: CurveError) -> None:
         self.ended.append(error)
 
-    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+    def hold_until_loaded(self, group: Group, messages: list[Message]) -> list[Message]:
         return load_placeholders(group, messages)
 
     def members_changed(self, group: Group) -> None: ...

@@ -391,7 +391,7 @@ class RaftHost:
             self.engine.finish_prefetch(group)
             self.schedule()
 
-    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+    def hold_until_loaded(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the messages that wait for entries to be read from the disk, and return those to send now."""
         return self._loader.hold_back(group, messages)
 

@@ -402,7 +402,7 @@ class MultiRaftEngine:
             # Entries that are no longer in memory appear as placeholders. The listener keeps the messages that must
             # wait until it has loaded them, and sends them itself.
             if group.log.has_placeholders:
-                ready.messages = self._listener.hold_for_payloads(group, ready.messages)
+                ready.messages = self._listener.hold_until_loaded(group, ready.messages)
             for message in ready.messages:
                 peer = self.outgoing.get(message.dst)
                 if peer is None:

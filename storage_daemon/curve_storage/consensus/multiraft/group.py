@@ -147,7 +147,7 @@ class EngineListener(Protocol):
         """Run `work`, which the group's next entries wait for, and then call the engine's `finish_prefetch`."""
         ...
 
-    def hold_for_payloads(self, group: Group, messages: list[Message]) -> list[Message]:
+    def hold_until_loaded(self, group: Group, messages: list[Message]) -> list[Message]:
         """Queue the Raft messages that must wait until placeholders have been loaded, and return those to send now.
 
         This is called only while `GroupLog.has_placeholders` is set, which the listener clears.

@@ -177,7 +177,7 @@ def chunkserver(context: MdsContext, processes: Sequence[ChunkServerRecord]) -> 
     """Describe a disk, given the records of its processes."""
     record = processes[0]
     reports = [state for each in processes if (state := context.monitor.servers.get(each.id))]
-    capacity, used = context.total_usage(processes)
+    capacity, used = context.disk_usage(processes)
     condition = find_condition(context.monitor, processes, context.clock.monotonic())
     return pb.ChunkServer(
         id=record.disk_id,
@@ -302,7 +302,9 @@ def mark_near_members(reply: pb.GetCopysetsReply, tables: Tables, *, node: str, 
 
 def name_members_by_disk(reply: pb.GetCopysetsReply, tables: Tables) -> None:
     """Replace the IDs of chunkserver processes with those of their disks, which administrators know."""
-    for described in reply.copysets if tables.further_processes else ():
+    if not tables.further_processes:
+        return
+    for described in reply.copysets:
         described.leader = tables.disk_of(described.leader)
         described.learners[:] = [tables.disk_of(each) for each in described.learners]
         for member in described.members:

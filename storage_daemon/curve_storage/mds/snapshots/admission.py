@@ -72,7 +72,7 @@ def _room_on(context: MdsContext, disk: int, *, replaces_source: bool) -> int:
     # The multiple of its capacity that a disk may promise to volumes.
     factor = context.config.over_provisioning
     processes = context.tables.processes_of(disk)
-    capacity, used = context.total_usage(processes)
+    capacity, used = context.disk_usage(processes)
     # Other volumes may still write all that they have allocated.
     unallocated = int(capacity * factor) - sum(context.tables.allocated_on(each.id) for each in processes)
     if replaces_source:

@@ -91,7 +91,7 @@ class SpaceMeter:
         context = self._context
         now = context.clock.monotonic()
         disks = {
-            disk: context.total_usage(context.tables.processes_of(disk))
+            disk: context.disk_usage(context.tables.processes_of(disk))
             for pool in self._pools.block_pools()
             for disk in context.members_of_pool(pool)
         }

@@ -488,6 +488,11 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         return self.first_process_id or self.id
 
     @property
+    def is_first_process(self) -> bool:
+        """Whether it is the first or only process of its disk."""
+        return not self.first_process_id
+
+    @property
     def place(self) -> Place:
         return self.kind, self.pool
 

@@ -176,9 +176,8 @@ class AdminStates:
         def with_failure() -> ChunkServerRecord:
             """Return the record with the failure added, or the stored record itself if the failure is not new."""
             record = self._context.tables.chunkservers[chunkserver]
-            if len(self._context.tables.processes_of(chunkserver)) > 1 and failing_disks.is_echo(
-                record, beat.failed_ms
-            ):
+            shares_disk = len(self._context.tables.processes_of(chunkserver)) > 1
+            if shares_disk and failing_disks.is_already_reported(record, beat.failed_ms):
                 return record
             every = self._context.tables.chunkservers.values()
             return failing_disks.record_failure(record, beat.failed_ms, beat.failure, self._context.now_ms(), every)

@@ -113,4 +113,4 @@ class Confirmation:
         A disk with several processes counts once.
         """
         servers = self._context.tables.chunkservers.values()
-        return {record.id for record in servers if record.admin != RETIRED and record.id == record.disk_id} - self._new
+        return {record.id for record in servers if record.admin != RETIRED and record.is_first_process} - self._new

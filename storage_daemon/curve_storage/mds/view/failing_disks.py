@@ -25,7 +25,7 @@ WITHIN_DAYS: Final = 7
 _WITHIN_MS: Final = WITHIN_DAYS * 86_400_000
 _SIMULTANEOUS_MS: Final = 600_000
 """Failures within this many milliseconds count as simultaneous. A restart backoff can last up to five minutes."""
-_ECHO_MS: Final = 5_000
+_SAME_FAILURE_MS: Final = 5_000
 """The processes of one disk notice the same failure within this many milliseconds."""
 _MIN_CORRELATED_DISKS: Final = 2
 """Failures are correlated if at least this many other disks failed at the same time."""
@@ -55,9 +55,9 @@ def record_failure(
     return changed
 
 
-def is_echo(record: ChunkServerRecord, at_ms: int) -> bool:
+def is_already_reported(record: ChunkServerRecord, at_ms: int) -> bool:
     """Return whether a failure at `at_ms` duplicates one that another process of the same disk has reported."""
-    return any(abs(at_ms - known) < _ECHO_MS for known in (*record.disk_failures, record.forgiven_ms))
+    return any(abs(at_ms - known) < _SAME_FAILURE_MS for known in (*record.disk_failures, record.forgiven_ms))
 
 
 def is_failing(record: ChunkServerRecord) -> bool:
@@ -74,7 +74,7 @@ def is_exempt_from_drain(record: ChunkServerRecord, now_ms: int) -> bool:
 
 def _is_correlated(record: ChunkServerRecord, all_chunkservers: Iterable[ChunkServerRecord]) -> bool:
     """Return whether at least one failure of this disk coincided with failures of several other disks."""
-    other_disks = (each for each in all_chunkservers if each.id == each.disk_id != record.disk_id)
+    other_disks = (each for each in all_chunkservers if each.is_first_process and each.id != record.disk_id)
     others = [each.disk_failures for each in other_disks if each.disk_failures]
 
     def count_other_disks_failing_at(at_ms: int) -> int:

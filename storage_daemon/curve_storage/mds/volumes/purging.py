@@ -70,7 +70,7 @@ class TrashPurger:
         being_removed = {each.id for each in tables.deleting() if tables.is_removable(each)}
         if frees_full_disks(being_removed.difference(blocked_removals)):
             return []
-        disk_capacity = sum(capacity for capacity, _used in map(context.disk_usage, full_disks))
+        disk_capacity = sum(capacity for capacity, _used in map(context.process_usage, full_disks))
         wanted = int(disk_capacity * trash.MIN_FREE_FRACTION)
         pool_capacity = self._space.installed_capacity(pool.name)
         purge = trash.choose_to_purge(self._space.ledger, pool.name, pool_capacity, wanted, may_purge=frees_full_disks)
@@ -91,7 +91,7 @@ class TrashPurger:
         state = context.monitor.servers.get(disk)
         if state is None or context.monitor.online(disk, context.clock.monotonic()) is not OnlineState.ONLINE:
             return False
-        capacity, used = context.total_usage(context.tables.processes_of(disk))
+        capacity, used = context.disk_usage(context.tables.processes_of(disk))
         return state.beat.disk is DiskState.FULL or used > capacity * (1 - trash.MIN_FREE_FRACTION)
 
     def _is_available(self, key: CopysetKey) -> bool:

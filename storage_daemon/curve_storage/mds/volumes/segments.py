@@ -241,7 +241,7 @@ class Segments:
             if set(tables.copysets[key].members) == members
         ]
         # This is the copyset's equal share of its most crowded disk.
-        limit = min(self._context.disk_usage(member)[0] // len(tables.copysets_of[member]) for member in members)
+        limit = min(self._context.process_usage(member)[0] // len(tables.copysets_of[member]) for member in members)
         return choose_twin(twins, size, limit)
 
     def _width(self, pool: PoolRecord, sample: list[CopysetKey]) -> int:
@@ -292,6 +292,6 @@ class Segments:
     def _room(self, chunkserver: int) -> Room:
         """Return a disk's bytes that are neither used nor allocated, its unused bytes, and its number of copysets."""
         tables = self._context.tables
-        total, used = self._context.disk_usage(chunkserver)
+        total, used = self._context.process_usage(chunkserver)
         unallocated = total - max(used, tables.allocated_on(chunkserver))
         return Room(max(0, unallocated), max(0, total - used), len(tables.copysets_of[chunkserver]))
