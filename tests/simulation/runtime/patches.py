@@ -289,8 +289,6 @@ def _patch(disk: SimOs, put: Callable[[Any, str, Any], None], *, previous: bool)
     file_pool = modules["block.chunkserver.disk.file_pool"]
     put(file_pool, "threading", SimpleNamespace(Event=SimEvent))
     put(file_pool.ChunkPool, "start", start_pool)
-    if previous and hasattr(file_pool.ChunkPool, "_write_ahead"):
-        put(file_pool.ChunkPool, "_write_ahead", lambda pool, path: None)
     keyring = modules["wire.token"].Keyring
     put(keyring, "load", classmethod(lambda cls, path, clock=None: cls("k1", {"k1": b"k" * 32}, clock)))
     if not previous:

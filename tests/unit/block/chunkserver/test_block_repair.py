@@ -207,9 +207,9 @@ async def test_scrub_resumes_within_one_interval_after_clock_is_set_back(group: 
     assert [offset // BLOCK_SIZE for _, offset, _ in group.replicas.asked] == [7]
 
 
-@pytest.mark.parametrize(("blank_sectors", "reports"), [(2, 0), (1, 1)])
-async def test_scrub_adds_the_backup_to_an_older_header_without_reporting_corruption(
-    group: Group, monkeypatch: pytest.MonkeyPatch, blank_sectors: int, reports: int
+@pytest.mark.parametrize("blank_sectors", [1, 2])
+async def test_scrub_reports_and_rewrites_a_lost_backup_of_the_header(
+    group: Group, monkeypatch: pytest.MonkeyPatch, blank_sectors: int
 ) -> None:
     found = Mock()
     monkeypatch.setattr(scrub, "_corruption_found", found)
@@ -219,7 +219,7 @@ async def test_scrub_adds_the_backup_to_an_older_header_without_reporting_corrup
     os.pwrite(chunk.fd, bytes(512 * blank_sectors), 1024)
     await group.scrubber(ManualClock()).scrub_chunk(group.mine, 1)
     await group.mine.checkpoint()
-    assert found.inc.call_count == reports
+    assert found.inc.call_count == 1
     assert not chunk.head_on_disk_differs()
 
 

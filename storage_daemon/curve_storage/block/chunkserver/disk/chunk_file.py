@@ -524,15 +524,6 @@ class ChunkFile:
         """
         return bytes(read_blocking(self.handle, self.path, 0, DATA_START)) != self.encode_head()
 
-    def head_on_disk_lacks_only_backup(self) -> bool:
-        """Return whether the head on disk is intact, but has no backup, as older versions wrote it.
-
-        This call blocks and may raise DiskFailed.
-        """
-        head = self.encode_head()
-        without_backup = head[:_BACKUP_AT].ljust(HEADER_SIZE, b"\0") + head[HEADER_SIZE:]
-        return bytes(read_blocking(self.handle, self.path, 0, DATA_START)) == without_backup
-
     def drop_page_cache(self) -> None:
         """Drop the file from the page cache, so that the next reads come from the disk."""
         os.posix_fadvise(self.fd, 0, FILE_SIZE, os.POSIX_FADV_DONTNEED)

@@ -279,15 +279,12 @@ class Scrubber:
         loop = asyncio.get_running_loop()
         version = chunk.version
         differs = await loop.run_in_executor(copyset.context.io, chunk.head_on_disk_differs)
-        if not differs:
-            return
-        lacks_only_backup = await loop.run_in_executor(copyset.context.io, chunk.head_on_disk_lacks_only_backup)
-        if chunk.stale:
+        if not differs or chunk.stale:
             return
         is_explained_by_a_write = chunk.dirty or chunk.version != version
         # The head may be corrupt even then, so it is rewritten in any case.
         copyset.chunks.mark_dirty(chunk)
-        if not is_explained_by_a_write and not lacks_only_backup:
+        if not is_explained_by_a_write:
             _corruption_found.inc()
             log.error(
                 "found a corrupt chunk header or checksum table; the next checkpoint rewrites it",
