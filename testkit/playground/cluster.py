@@ -187,7 +187,8 @@ def benchmark_cluster(
     Like a cluster on Kubernetes, it uses tokens and mutual TLS. `environment` has additional variables
     for the daemons and the CLI, such as a PYTHONPATH with the packages of another commit.
     """
-    playground = Playground(directory / f"playground{suffix}", report, environment)
+    node_sockets = _supports_node_sockets(environment or {})
+    playground = Playground(directory / f"playground{suffix}", report, environment, node_sockets=node_sockets)
     options = PlaygroundOptions(
         disk_size=disk_size,
         log_size=log_size,
@@ -209,3 +210,9 @@ def benchmark_cluster(
     finally:
         for problem in asyncio.run(playground.down(delete=True)):
             report(f"warning: {problem}")
+
+
+def _supports_node_sockets(environment: Mapping[str, str]) -> bool:
+    """Return False if PYTHONPATH has a commit that rejects `socket_directory`, as the baseline of the goals does."""
+    packages = [Path(each, "curve_storage") for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
+    return all((each / "wire" / "node_sockets.py").exists() for each in packages if each.is_dir())

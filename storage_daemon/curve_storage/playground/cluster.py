@@ -116,21 +116,22 @@ class ProcessStatus:
     log: Path
 
 
-def _knows_node_sockets(environment: Mapping[str, str]) -> bool:
-    """Return False if the daemons run an earlier version from PYTHONPATH, which would reject `socket_directory`."""
-    packages = [Path(each, "curve_storage") for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
-    return all((each / "wire" / "node_sockets.py").exists() for each in packages if each.is_dir())
-
-
 class Playground:
     """A local cluster in `directory`.
 
     `progress` is called with a message for each step. `environment` has additional variables for the daemons.
+    Without `node_sockets`, clients reach the servers on their own node over TCP too.
     """
 
     def __init__(
-        self, directory: Path, progress: Progress = lambda _text: None, environment: Mapping[str, str] | None = None
+        self,
+        directory: Path,
+        progress: Progress = lambda _text: None,
+        environment: Mapping[str, str] | None = None,
+        *,
+        node_sockets: bool = True,
     ) -> None:
+        self._node_sockets = node_sockets
         self.directory = directory.absolute()
         self.environment = dict(environment or {})
         self._progress = progress
@@ -321,7 +322,7 @@ class Playground:
         # While any daemon runs, the ports must stay: it occupies its own, and has read those of the others.
         choose_ports(settings, replace_taken=not running)
         state.save(self.directory, settings)
-        if settings.tls and _knows_node_sockets(self.environment):
+        if settings.tls and self._node_sockets:
             layout.sockets.mkdir(mode=0o700, exist_ok=True)
         layout.write()
         # Stop the MDSs, so that they are restarted with the new `file_store` or `encryption_keys` setting.
