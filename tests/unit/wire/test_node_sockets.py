@@ -17,7 +17,7 @@ import pytest
 from curve_storage.errors import Unauthenticated, Unavailable
 from curve_storage.startup.config import TlsFiles
 from curve_storage.units import MiB
-from curve_storage.wire import node_sockets, server, tls
+from curve_storage.wire import tls
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.cleartext import KEY_SIZE, PROTOCOL, count_accepted
 from curve_storage.wire.messages import MessageType
@@ -28,7 +28,8 @@ from testkit.certificates import Authority
 from tests.unit.wire.test_cleartext import read_to_end
 from tests.unit.wire.test_load import until
 
-CHECK_SECONDS = 0.02
+pytestmark = pytest.mark.virtual_time
+
 WRITE = MessageType.CHUNK_WRITE
 CLEAR_SOCKET = "Unix socket, not encrypted"
 ENCRYPTED_TCP = "TCP, encrypted"
@@ -83,8 +84,7 @@ def sockets() -> Iterator[Path]:
 
 
 @pytest.fixture
-async def node(tmp_path: Path, sockets: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    monkeypatch.setattr(tls, "TRUST_CHECK_SECONDS", CHECK_SECONDS)
+async def node(tmp_path: Path, sockets: Path) -> AsyncIterator[Node]:
     made = Node(tmp_path, sockets)
     await made.start()
     yield made
@@ -101,29 +101,26 @@ def bound_socket(path: Path) -> socket.socket:
 async def test_data_passes_unencrypted_through_the_socket_and_the_connection_lasts(node: Node) -> None:
     node.listen()
     assert await asyncio.gather(*[node.call(MiB) for _ in range(12)]) == [CLEAR_SOCKET] * 12
-    await asyncio.sleep(5 * CHECK_SECONDS)
+    await asyncio.sleep(3 * tls.TRUST_CHECK_SECONDS)
     assert node.pool.channel(node.address).connected, "the TLS mode Encrypt must not close it"
     assert count_accepted() == 0, "the operator waits for this number to reach 0 in the mode Encrypt"
     assert node.path.stat().st_mode & 0o077 == 0
 
 
-async def test_server_drops_a_client_that_stops_reading_but_not_an_idle_one(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server, "_SWEEP_INTERVAL", CHECK_SECONDS)
+async def test_server_drops_a_client_that_stops_reading_but_not_an_idle_one(node: Node) -> None:
     node.listen()
     assert await node.call(MiB) == CLEAR_SOCKET
-    node.server.stall_timeout = 0.2
+    node.server.stall_timeout = 1.0
     channel = node.pool.channel(node.address)
-    # The first sweep was scheduled with the original interval.
-    await asyncio.sleep(3)
+    await asyncio.sleep(10)
     assert channel.connected
 
     node.server.handle(MessageType.CHUNK_READ, lambda request: request.reply(b"", bytes(MiB)), scope="volume")
     assert channel._link is not None and channel._link.transport is not None
     channel._link.transport.pause_reading()
     calls = [channel.call(MessageType.CHUNK_READ, b"", b"", timeout=60) for _ in range(16)]
-    await until(lambda: node.server.connections == 0)
+    await asyncio.sleep(30)
+    assert node.server.connections == 0
     await channel.close()
     await asyncio.gather(*calls, return_exceptions=True)
 
@@ -151,8 +148,7 @@ async def test_client_uses_tcp_if_the_socket_is_abandoned(node: Node) -> None:
     assert await node.call() == ENCRYPTED_TCP
 
 
-async def test_client_uses_tcp_if_the_socket_hangs(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_sockets, "CONNECT_TIMEOUT", 0.05)
+async def test_client_uses_tcp_if_the_socket_hangs(node: Node) -> None:
     with closing(bound_socket(node.path)) as hung:
         hung.listen()
         assert await node.call() == ENCRYPTED_TCP

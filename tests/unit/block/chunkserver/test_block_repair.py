@@ -332,6 +332,7 @@ async def test_chunk_installed_early_from_snapshot_is_not_repaired_with_old_bloc
     assert await group.read(1, 0, 2) == block(11) + block(20)
 
 
+@pytest.mark.virtual_time
 async def test_repair_that_arrives_as_the_lock_passes_to_a_waiter_does_not_repeat_its_fetch(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
