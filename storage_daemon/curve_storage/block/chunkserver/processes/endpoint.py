@@ -14,6 +14,10 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 
 import msgspec
+from prometheus_client.core import Metric
+from prometheus_client.exposition import generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.registry import Collector
 
 from curve_storage.telemetry import credentials
 from curve_storage.telemetry.credentials import CredentialReport
@@ -102,23 +106,34 @@ def combine_credentials(bodies: Sequence[bytes]) -> Response:
 
 def combine_metrics(bodies: Sequence[bytes]) -> Response:
     """Return the metrics that a single process would have for the whole disk, in the text format of Prometheus."""
-    # The values of each series, which is a name with labels, grouped by the HELP and TYPE lines of its metric.
-    metrics: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for body in bodies:
-        header = ""
-        for line in body.decode().split("\n"):
-            if line.startswith("# HELP"):
-                header = line
-            elif line.startswith("#"):
-                header += f"\n{line}"
-            elif line:
-                series, _, value = line.rpartition(" ")
-                metrics[header][series].append(float(value))
-    lines = []
-    for header, found in metrics.items():
-        lines.append(header)
-        lines += (f"{series} {_combine_values(series.partition('{')[0], values)}" for series, values in found.items())
-    return Response(200, "".join(f"{line}\n" for line in lines).encode(), METRICS_TYPE)
+    return Response(200, generate_latest(_CombinedMetrics(bodies)), METRICS_TYPE)
+
+
+class _CombinedMetrics(Collector):
+    """A collector of the metrics on the pages of several processes."""
+
+    def __init__(self, bodies: Sequence[bytes]) -> None:
+        self._bodies = bodies
+
+    def collect(self) -> list[Metric]:
+        by_name: dict[str, list[Metric]] = defaultdict(list)
+        for body in self._bodies:
+            for metric in text_string_to_metric_families(body.decode()):
+                by_name[metric.name].append(metric)
+        return [_combine_metric(of_processes) for of_processes in by_name.values()]
+
+
+def _combine_metric(of_processes: Sequence[Metric]) -> Metric:
+    """Combine the samples of one metric that have the same name and labels."""
+    values: dict[tuple[str, frozenset[tuple[str, str]]], list[float]] = defaultdict(list)
+    for metric in of_processes:
+        for sample in metric.samples:
+            values[sample.name, frozenset(sample.labels.items())].append(sample.value)
+    first = of_processes[0]
+    combined = Metric(first.name, first.documentation, first.type)
+    for (name, labels), found in values.items():
+        combined.add_sample(name, dict(labels), _combine_values(name, found))
+    return combined
 
 
 def _combine_values(name: str, values: Sequence[float]) -> float:
