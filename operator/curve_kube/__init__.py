@@ -5,5 +5,5 @@ size of what it reads. Its requests go through a `connection`: `direct` is the o
 `credentials` finds, and `curve_kubectl.proxy` has the plugin's.
 
 `selectors` builds the selectors of lists. `watch_cache` follows all objects of a kind, and `leader_election` elects the
-active process. `replication` is the status of a CurveReplication.
+active process. `replication` is the status of a CurveReplication, and `quantities` parses values such as "160Mi".
 """

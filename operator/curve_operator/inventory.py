@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from decimal import Decimal
 from typing import TypeVar
 
 import msgspec
@@ -37,6 +38,7 @@ from curve_kube.objects.storage import (
     StorageClass,
     VolumeAttachment,
 )
+from curve_kube.quantities import parse_quantity
 from curve_operator import names, own_pods
 from curve_operator.schedule_coverage import Candidate, assign_schedules
 from curve_storage.diagnosis import kube
@@ -433,7 +435,4 @@ def _seconds(timestamp: str | None) -> float:
 
 def parse_bytes(quantity: str | int | None) -> int:
     """Convert a quantity in a Kubernetes object to a number. A missing one is 0."""
-    # The library is slow to import, and most commands of the plugin do not need it.
-    from kubernetes.utils.quantity import parse_quantity
-
-    return int(min(parse_quantity(quantity or 0), _MAX_BYTES))  # type: ignore[no-untyped-call]
+    return int(min(parse_quantity(quantity or 0), Decimal(_MAX_BYTES)))

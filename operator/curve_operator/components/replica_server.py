@@ -16,7 +16,6 @@ reason why no healthy daemon may restart now, or "".
 
 from __future__ import annotations
 
-import string
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -24,6 +23,7 @@ from typing import Any
 
 from curve_kube.objects.core import Secret
 from curve_kube.objects.meta import Manifest
+from curve_kube.quantities import format_cores, parse_quantity
 from curve_operator import names
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model import daemon_config
@@ -38,6 +38,7 @@ from curve_operator.planning.rollout import has_same_template, plan_objects, pla
 from curve_storage.model.disk_processes import data_ports
 from curve_storage.model.pool_names import is_local_pool, split_pool_name
 from curve_storage.startup.config import SOCKET_DIRECTORY
+from curve_storage.units import format_quantity
 
 CATCH_UP_DELAY = timedelta(seconds=15)
 """How long a rolling restart waits after a daemon has become ready before it restarts the next one.
@@ -182,9 +183,11 @@ class ReplicaServers:
         return 1 if slot.is_local else self.processes
 
     def _default_resources(self, slot: Slot) -> dict[str, Any]:
+        """Return the default resource requests of all processes in a daemon's pod together."""
         count = self._processes_of(slot)
-        requests = {name: _multiply(quantity, count) for name, quantity in self.resources["requests"].items()}
-        return {**self.resources, "requests": requests}
+        cores = parse_quantity(self.resources["requests"]["cpu"]) * count
+        memory = int(parse_quantity(self.resources["requests"]["memory"])) * count
+        return {"requests": {"cpu": format_cores(cores), "memory": format_quantity(memory)}}
 
     def _scheduling(self, slot: Slot) -> tuple[PodOptions, dict[str, Any]]:
         """Return the pod options and the affinity that keep a daemon's pod in its failure domain."""
@@ -303,14 +306,6 @@ class ReplicaServers:
         compromised = observed.compromised_nodes(self.settings.credentials)
         daemons = (*observed.existing("chunkserver"), *observed.existing("metaserver"))
         return any(daemon.node in compromised for daemon in daemons)
-
-
-def _multiply(quantity: str, factor: int) -> str:
-    """Multiply a whole number with a unit, such as "160Mi". 1000m becomes 1, as Kubernetes stores it."""
-    digits = quantity.rstrip(string.ascii_letters)
-    number = int(digits) * factor
-    unit = quantity.removeprefix(digits)
-    return str(number // 1000) if unit == "m" and number % 1000 == 0 else f"{number}{unit}"
 
 
 def _find_health_problem(mds: MdsView) -> str:
