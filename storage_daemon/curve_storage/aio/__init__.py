@@ -6,5 +6,6 @@
 - `pacing`: long computations in steps, so that they do not stall the event loop.
 - `repeat`: background loops that survive exceptions and report hangs.
 - `sharded_dict`: a dictionary for millions of items.
+- `sweeper`: a loop that removes outdated entries while a table has any.
 - `tasks`: sets of background tasks, and ways to run several coroutines concurrently.
 """

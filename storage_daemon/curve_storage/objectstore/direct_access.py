@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from curve_storage.aio.repeat import repeat
+from curve_storage.aio.sweeper import Sweeper
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.telemetry import logs
@@ -99,7 +99,9 @@ class ChunkserverConnections:
         self._loop = asyncio.get_running_loop()
         self._connections: dict[str, Connection] = {}
         self._tasks = TaskSet()
-        self._is_sweeping = False
+        self._sweeper = Sweeper(
+            "direct connections", self._connections, self._close_idle, interval=_IDLE_SECONDS, log=_log
+        )
 
     async def connect(self, addresses: list[str]) -> list[Connection] | None:
         """Return a working connection to each address, or None if one is not available soon."""
@@ -125,9 +127,7 @@ class ChunkserverConnections:
         channel = self._channels.channel(address)
         probe = self._tasks.spawn(self._probe(channel, is_first=connection is None))
         connection = self._connections[address] = Connection(channel, probe, wait_until)
-        if not self._is_sweeping:
-            self._is_sweeping = True
-            self._tasks.spawn(self._sweep())
+        self._sweeper.start()
         return connection
 
     async def _probe(self, channel: Channel, is_first: bool) -> bool:
@@ -145,17 +145,6 @@ class ChunkserverConnections:
         await self._channels.drop(channel.address, channel)
         return False
 
-    async def _sweep(self) -> None:
-        """Close idle connections, until none are left."""
-        await repeat(
-            "direct connections", self._close_idle, interval=_IDLE_SECONDS, pause_first=True, until=self._is_unused,
-            log=_log,
-        )  # fmt: skip
-        self._is_sweeping = False
-
-    def _is_unused(self) -> bool:
-        return not self._connections
-
     async def _close_idle(self) -> None:
         for address, connection in list(self._connections.items()):
             if connection.was_used:
@@ -166,4 +155,5 @@ class ChunkserverConnections:
 
     async def close(self) -> None:
         await self._tasks.cancel_and_wait()
+        await self._sweeper.stop()
         await self._channels.close()

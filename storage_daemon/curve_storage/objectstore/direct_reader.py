@@ -17,7 +17,7 @@ import asyncio
 from collections import OrderedDict
 from typing import Final
 
-from curve_storage.aio.repeat import repeat
+from curve_storage.aio.sweeper import Sweeper
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError
 from curve_storage.objectstore.direct_access import ChunkserverConnections, Connection, FailurePause
@@ -132,7 +132,7 @@ class DirectReader:
         self._connections = ChunkserverConnections(channels, _CONNECT_WAIT)
         self._pause = FailurePause(_MAX_PAUSE)
         self._tasks = TaskSet()
-        self._is_sweeping = False
+        self._sweeper = Sweeper("read tickets", self._tickets, self._drop_expired, interval=_SWEEP_INTERVAL, log=_log)
 
     @property
     def is_paused(self) -> bool:
@@ -180,9 +180,7 @@ class DirectReader:
             self._tickets.move_to_end(name)
         while len(self._tickets) > _MAX_OBJECTS:
             self._tickets.popitem(last=False)
-        if not self._is_sweeping:
-            self._is_sweeping = True
-            self._tasks.spawn(self._sweep())
+        self._sweeper.start()
 
     async def read(self, name: str, start: int, end: int, before: int, after: int) -> DirectData | None:
         """Read a range of an object directly from the chunkservers with its cached tickets. Return None on failure.
@@ -226,21 +224,11 @@ class DirectReader:
                 future.cancel()
         return replies
 
-    async def _sweep(self) -> None:
-        """Drop expired tickets, until none are left."""
-        await repeat(
-            "read tickets", self._drop_expired, interval=_SWEEP_INTERVAL, pause_first=True, until=self._is_unused,
-            log=_log,
-        )  # fmt: skip
-        self._is_sweeping = False
-
-    def _is_unused(self) -> bool:
-        return not self._tickets
-
     async def _drop_expired(self) -> None:
         for name in [name for name in self._tickets if self.needs_tickets(name)]:
             del self._tickets[name]
 
     async def close(self) -> None:
         await self._tasks.cancel_and_wait()
+        await self._sweeper.stop()
         await self._connections.close()
