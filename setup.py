@@ -23,8 +23,8 @@ from setuptools.command.build_py import build_py
 HOT = {
     "aio": "eager",
     "block.attach": "device nbd_protocol nbd_replies nbd_server volume_file",
-    "block.chunkserver": "handler_context read_handlers replica_read_handlers service statistics ticket_revocations"
-    " ticket_service write_handlers",
+    "block.chunkserver": "handler_context read_handlers replica_read_handlers service statistics ticket_checks"
+    " ticket_revocations ticket_service write_handlers",
     "block.chunkserver.copyset": "allocations chunk_directory commands file_opener file_supply layer_stack layer_table"
     " missing_data open_files replica_files replicated_state state_machine writer_table",
     "block.chunkserver.disk": "block_bitmap checked_read chunk_file crc_combine",

@@ -12,7 +12,7 @@ files durable. Every 4 KiB block has a checksum, and a block that fails verifica
 - `replica_read_handlers`, `read_leases`, `leader_client`: the reads that clients send to their nearest replica.
 - `snapshot_service`, `changed_blocks`: the requests for snapshots, clones and incremental backups.
 - `ticket_service`, `ticket_revocations`: the direct reads of file system mounts.
-- `write_ticket_service`: their direct writes.
+- `write_ticket_service`: their direct writes. `ticket_checks` has what both services share.
 - `store`, `statistics`, `metrics`, `inventory`: what the chunkserver reports to the MDS and to Prometheus.
 - `file_report`: decodes a file for `curve chunk show`.
 - `processes`: several processes for one fast disk.

@@ -19,19 +19,12 @@ from __future__ import annotations
 from typing import Final
 
 from curve_storage.block.chunkserver.copyset.writer_table import WritePosition, WriterTable
-from curve_storage.telemetry import metrics
 from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
 
 MAX_RECORDS = 16384
 """The number of records at which all are dropped."""
 _NEVER: Final = (0, 0, 0)
-
-REFUSED_TICKETS: Final = metrics.counter(
-    "curve_chunkserver_refused_tickets_total",
-    "Direct reads and writes of mounts that were refused, by reason",
-    ("reason",),
-)
 
 
 class TicketRevocations:

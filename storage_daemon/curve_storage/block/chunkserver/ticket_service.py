@@ -22,7 +22,7 @@ from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.block.chunkserver.integrity.layered_read import locate
 from curve_storage.block.chunkserver.service import ChunkService
 from curve_storage.block.chunkserver.statistics import IoStatistics
-from curve_storage.block.chunkserver.ticket_revocations import REFUSED_TICKETS
+from curve_storage.block.chunkserver.ticket_checks import REFUSED_TICKETS, TicketChecks
 from curve_storage.consensus.api import Buffer, ConsensusHost
 from curve_storage.errors import InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.units import BLOCK_SIZE
@@ -69,8 +69,7 @@ class TicketService:
         self._host = host
         self._chunks = chunks
         self._statistics = statistics
-        self._keyring = None if server.verifier is None else server.verifier.keyring
-        self._clock = server.clock
+        self._checks = TicketChecks(server, "read", "Ask the object server for a new ticket")
         server.handle(MessageType.TICKET_READ, self.read, scope=ANY)
 
     def read(self, request: Request) -> None:
@@ -115,16 +114,13 @@ class TicketService:
     def _authorize(self, request: Request) -> _Read:
         offset, length, before, after = READ.unpack_from(request.meta)
         try:
-            ticket = tickets.verify(bytes(request.meta[_READ_SIZE:]), self._keyring, request.identity)
+            ticket = tickets.verify(bytes(request.meta[_READ_SIZE:]), self._checks.keyring, request.identity)
         except PermissionDenied:
             REFUSED_TICKETS.labels("signature").inc()
             raise
-        # `_keyring` is None in a cluster without tokens. Anyone may read there, and this server's clock does not follow
-        # the cluster's, so expiry is not checked.
-        if self._keyring is not None and not tickets.is_current(ticket.expires, self._clock.wall()):
-            raise _refusal("expired", "the ticket has expired, or is valid for longer than a ticket may be")
+        self._checks.check_expiry(ticket.expires)
         if before > offset or offset + length + after > ticket.length:
-            raise _refusal("range", "the range is outside the ticket")
+            raise self._checks.refusal("range", "the range is outside the ticket")
         # The range may end within a block, unless a margin follows it.
         is_misaligned = (offset | before | after) & _BLOCK_MASK or (after and length & _BLOCK_MASK)
         if not length or is_misaligned:
@@ -136,7 +132,7 @@ class TicketService:
 
     def _check_not_revoked(self, copyset: Copyset, ticket: Ticket) -> None:
         if self._chunks.revocations.is_revoked(ticket, copyset.term, copyset.writers):
-            raise _refusal("revoked", "the ticket's range may have been freed, or its issuer was fenced")
+            raise self._checks.refusal("revoked", "the ticket's range may have been freed, or its issuer was fenced")
 
     def _reply(self, request: Request, copyset: Copyset, read: _Read, data: Buffer) -> None:
         checksums = _margin_checksums(copyset, read) if read.before or read.after else _NO_CHECKSUMS
@@ -172,8 +168,3 @@ def _margin_checksums(copyset: Copyset, read: _Read) -> bytes:
     after = combine_checksums(chunk.table[end // BLOCK_SIZE : (end + read.after) // BLOCK_SIZE])
     # A negative result means that one of the blocks has no checksum.
     return _NO_CHECKSUMS if before < 0 or after < 0 else MARGIN_CHECKSUMS.pack(before, after)
-
-
-def _refusal(reason: str, cause: str) -> PermissionDenied:
-    REFUSED_TICKETS.labels(reason).inc()
-    return PermissionDenied(f"read refused: {cause}", todo="Ask the object server for a new ticket")

@@ -12,9 +12,9 @@ from crc32c import crc32c
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.replicated_state import used_ticket_error
 from curve_storage.block.chunkserver.service import ChunkService
-from curve_storage.block.chunkserver.ticket_revocations import REFUSED_TICKETS
+from curve_storage.block.chunkserver.ticket_checks import REFUSED_TICKETS, TicketChecks
 from curve_storage.errors import PermissionDenied
-from curve_storage.wire import tickets, write_tickets
+from curve_storage.wire import write_tickets
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from curve_storage.wire.server import ANY, Request, Server
 from curve_storage.wire.write_tickets import CHECKSUMS, Receipt
@@ -25,8 +25,7 @@ class WriteTicketService:
 
     def __init__(self, chunks: ChunkService, server: Server) -> None:
         self._chunks = chunks
-        self._keyring = None if server.verifier is None else server.verifier.keyring
-        self._clock = server.clock
+        self._checks = TicketChecks(server, "write", "Send the object to the object server")
         server.handle(MessageType.TICKET_WRITE, self.write, scope=ANY)
 
     def write(self, request: Request) -> None:
@@ -41,29 +40,25 @@ class WriteTicketService:
             raise used_ticket_error()
         before, after = CHECKSUMS.unpack_from(request.meta)
         if not _has_checksum(request.payload, before, after):
-            raise _refusal("checksum", "the data does not match its checksum, so the network may have corrupted it")
-        receipt = write_tickets.sign_receipt(Receipt(write, before, after), self._keyring, request.identity)
+            raise self._checks.refusal(
+                "checksum", "the data does not match its checksum, so the network may have corrupted it"
+            )
+        receipt = write_tickets.sign_receipt(Receipt(write, before, after), self._checks.keyring, request.identity)
         self._chunks.writes.propose_write(request, write, commands.ticket_write(write), self.write, receipt)
 
     def _authorize(self, request: Request) -> ChunkMeta:
+        encoded = bytes(request.meta[CHECKSUMS.size :])
         try:
-            ticket = write_tickets.verify_ticket(bytes(request.meta[CHECKSUMS.size :]), self._keyring, request.identity)
+            ticket = write_tickets.verify_ticket(encoded, self._checks.keyring, request.identity)
         except PermissionDenied:
             REFUSED_TICKETS.labels("signature").inc()
             raise
-        # In a cluster without tokens, this server's clock does not follow the cluster's.
-        if self._keyring is not None and not tickets.is_current(ticket.expires, self._clock.wall()):
-            raise _refusal("expired", "the ticket has expired, or is valid for longer than a ticket may be")
+        self._checks.check_expiry(ticket.expires)
         # A shorter write would leave blocks in the object that may hold the data of another file system.
         if len(request.payload) != ticket.write.length:
-            raise _refusal("range", "the data does not fill exactly the range of the ticket")
+            raise self._checks.refusal("range", "the data does not fill exactly the range of the ticket")
         return ticket.write
 
 
 def _has_checksum(data: memoryview, before: int, after: int) -> bool:
     return crc32c(data, before) == after
-
-
-def _refusal(reason: str, cause: str) -> PermissionDenied:
-    REFUSED_TICKETS.labels(reason).inc()
-    return PermissionDenied(f"write refused: {cause}", todo="Send the object to the object server")
