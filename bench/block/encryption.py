@@ -17,6 +17,7 @@ from statistics import median
 
 from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness import block_jobs
+from bench.harness.options import at_least, create_parser
 from curve_storage.crypto import keyring
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, parse_size
 from testkit.playground.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
@@ -47,15 +48,13 @@ def _measure(cluster: BenchmarkCluster, options: argparse.Namespace, report: Pat
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m bench.block.encryption", description=__doc__)
+    parser = create_parser("bench.block.encryption", __doc__, rounds=5)
     parser.add_argument("--target", choices=("fuse", "nbd"), default="fuse", help="a loop device, or NBD")
-    parser.add_argument("--runtime", type=float, default=3.0, help="seconds per fio run")
-    parser.add_argument("--rounds", type=int, default=5, help="repetitions of each measurement")
+    parser.add_argument("--runtime", type=at_least(0.001), default=3.0, help="seconds per fio run")
     parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area, 16Mi to 1Gi")
-    parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
     options = parser.parse_args(argv)
-    if not CHUNK_SIZE <= options.size <= GiB or options.rounds < 1 or options.runtime <= 0:
-        parser.error("--size must be from 16Mi to 1Gi, and --rounds and --runtime must be positive")
+    if not CHUNK_SIZE <= options.size <= GiB:
+        parser.error("--size must be from 16Mi to 1Gi")
     return options
 
 

@@ -17,6 +17,7 @@ from statistics import median
 
 from bench.block.snapshots import Figure, print_figures, ratio
 from bench.harness import block_jobs, database_jobs
+from bench.harness.options import at_least, create_parser
 from curve_storage.model.pool_names import DEFAULT_POOL, local_pool_name
 from curve_storage.playground.layout import NODE
 from curve_storage.units import GiB, MiB, parse_size
@@ -78,15 +79,11 @@ def _measure_pgbench(cluster: BenchmarkCluster, options: argparse.Namespace, dir
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m bench.block.local", description=__doc__)
-    parser.add_argument("--runtime", type=int, default=4, help="seconds per run")
-    parser.add_argument("--rounds", type=int, default=5, help="repetitions of each measurement")
+    parser = create_parser("bench.block.local", __doc__, rounds=5)
+    parser.epilog = "All users must be able to enter the directory of --dir."
+    parser.add_argument("--runtime", type=at_least(1), default=4, help="seconds per run")
     parser.add_argument("--log-size", type=parse_size, default=LOG_SIZE, help="size of each chunkserver's WAL")
-    parser.add_argument("--dir", type=Path, help="directory on the disk to measure, which all users may enter")
-    options = parser.parse_args(argv)
-    if min(options.runtime, options.rounds) < 1:
-        parser.error("--runtime and --rounds must be 1 or more")
-    return options
+    return parser.parse_args(argv)
 
 
 def main() -> None:

@@ -9,7 +9,6 @@ The result is meaningful if the busiest process is near its limit while the mach
 
 from __future__ import annotations
 
-import argparse
 import os
 import signal
 import statistics
@@ -21,6 +20,7 @@ from typing import NamedTuple
 from bench import cpu_limit
 from bench.harness import block_jobs, output, used_volume
 from bench.harness.history import ROOT
+from bench.harness.options import add_scale_out_options, at_least, create_parser
 from curve_storage.playground.layout import LOG_SEGMENT
 from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
 from testkit.playground import proc_stats
@@ -88,16 +88,10 @@ def _show(results: dict[tuple[str, int], Sample]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.block.scale_out", description=__doc__)
-    parser.add_argument("--cores", type=float, default=0.08, help="CPU limit of each process")
-    parser.add_argument("--seconds", type=float, default=8.0, help="duration of one measurement")
-    parser.add_argument("--rounds", type=int, default=3, help="repetitions, of which the median is reported")
-    parser.add_argument("--gibibytes", type=int, default=24, help="size of the volume")
-    parser.add_argument("--dir", type=Path, help="directory on the disk to measure (default: the temporary directory)")
-    parser.add_argument("--output", type=Path, default=ROOT / "build" / "block_scale_out.json")
+    parser = create_parser("bench.block.scale_out", __doc__, rounds=3)
+    add_scale_out_options(parser, cores=0.08, seconds=8.0, output=ROOT / "build" / "block_scale_out.json")
+    parser.add_argument("--gibibytes", type=at_least(1), default=24, help="size of the volume")
     options = parser.parse_args()
-    if min(options.rounds, options.seconds, options.gibibytes) < 1 or options.cores < 0.01:
-        parser.error("--rounds, --seconds and --gibibytes must be at least 1, and --cores at least 0.01")
     require("fio")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report = progress()

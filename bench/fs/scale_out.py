@@ -19,12 +19,12 @@ import stat
 import statistics
 import time
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import NamedTuple
 
 from bench import cpu_limit
 from bench.harness import output
 from bench.harness.history import ROOT
+from bench.harness.options import add_scale_out_options, create_parser
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, partitions, paths, quotas
@@ -141,15 +141,9 @@ def _show(results: dict[tuple[str, int], Sample]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.fs.scale_out", description=__doc__)
-    parser.add_argument("--cores", type=float, default=0.12, help="CPU limit of each metaserver")
-    parser.add_argument("--seconds", type=float, default=3.0, help="duration of one measurement")
-    parser.add_argument("--rounds", type=int, default=3, help="repetitions, of which the median is reported")
-    parser.add_argument("--dir", type=Path, help="directory on the disk to measure (default: the temporary directory)")
-    parser.add_argument("--output", type=Path, default=ROOT / "build" / "scale_out.json")
+    parser = create_parser("bench.fs.scale_out", __doc__, rounds=3)
+    add_scale_out_options(parser, cores=0.12, seconds=3.0, output=ROOT / "build" / "scale_out.json")
     options = parser.parse_args()
-    if options.rounds < 1 or options.seconds < 1 or options.cores < 0.01:
-        parser.error("--rounds and --seconds must be at least 1, and --cores at least 0.01")
     require()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report = progress()

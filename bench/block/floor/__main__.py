@@ -19,6 +19,7 @@ from statistics import median
 from bench.block.floor.device import PYTHON_COMMAND, Device, compile_c, serve
 from bench.block.floor.replicator import DEVICE_SIZE
 from bench.harness import block_jobs, output
+from bench.harness.options import at_least, create_parser
 from curve_storage.consensus.multiraft import group
 from curve_storage.units import GiB, MiB
 from testkit.playground.cluster import benchmark_cluster, passes, progress, require, workspace
@@ -64,13 +65,11 @@ def _compare(
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m bench.block.floor", description=__doc__)
-    parser.add_argument("--runtime", type=float, default=1.5, help="seconds per fio run")
-    parser.add_argument("--rounds", type=int, default=3, help="repetitions of each measurement")
-    parser.add_argument("--dir", type=Path, help="directory on the disk to measure")
+    parser = create_parser("bench.block.floor", __doc__, rounds=3)
+    parser.add_argument("--runtime", type=at_least(0.001), default=1.5, help="seconds per fio run")
     options = parser.parse_args(argv)
-    if not 1 <= options.rounds <= _MAX_ROUNDS or options.runtime <= 0:
-        parser.error(f"--rounds must be from 1 to {_MAX_ROUNDS}, and --runtime must be positive")
+    if options.rounds > _MAX_ROUNDS:
+        parser.error(f"--rounds must be at most {_MAX_ROUNDS}")
     return options
 
 
