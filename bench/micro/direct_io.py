@@ -1,8 +1,8 @@
 """Compare the CPU time of buffered and direct large writes: `python -m bench.micro.direct_io`.
 
 External payloads go to new chunk files, which are not in the page cache. Overwrites are synced later, and their blocks
-may or may not be cached. The write-ahead log (WAL) overwrites cached segments. To use direct I/O, it would have to copy
-each batch into an aligned buffer, or pad its records so that each payload starts on a page.
+may or may not be cached. So may the segments that the write-ahead log (WAL) reuses. For direct I/O, the WAL copies each
+batch into an aligned buffer.
 
 The last line compares the duration of a direct write from scattered pages with that from a `BufferPool`'s huge pages.
 """
@@ -24,7 +24,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZ
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.system.buffers import BufferPool
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
+from curve_storage.units import CHUNK_SIZE, MiB
 
 OFFSETS = range(0, CHUNK_SIZE, MiB)
 
@@ -32,12 +32,16 @@ OFFSETS = range(0, CHUNK_SIZE, MiB)
 def write_chunk(directory: Path, data: memoryview, direct: bool) -> float:
     """Return the CPU seconds for filling a new chunk file with external payloads."""
     path = directory / "chunk"
-    with path.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, FILE_SIZE)
+    path.touch()
+    handle = FileHandle(path)
+    os.posix_fallocate(handle.fd, 0, FILE_SIZE)
     started = time.process_time()
     for offset in OFFSETS:
-        write = ChunkPayloadWrite(path, offset, data, direct=direct)
-        write.write()
+        write = ChunkPayloadWrite(path, offset, data)
+        if direct:
+            write.write()
+        else:
+            write_buffered(handle.fd, data, DATA_START + offset)
         write.sync()
     taken = time.process_time() - started
     path.unlink()
@@ -66,44 +70,19 @@ def overwrite_chunk(directory: Path, data: memoryview, direct: bool, *, is_cache
     return taken
 
 
-def write_padded_log(directory: Path, data: memoryview, direct: bool) -> float:
-    """Return the CPU seconds for writing as much to a WAL segment, with a page of headers before each payload."""
-    headers = bytes(BLOCK_SIZE)
-    stride = len(headers) + len(data)
-    segment = RealDisk(directory).create("segment", len(OFFSETS) * stride)
-    direct_handle = FileHandle(directory / "segment", os.O_DIRECT)
-    if direct:
-        segment.sync_and_drop_cache()
-    started = time.process_time()
-    for offset in range(0, len(OFFSETS) * stride, stride):
-        if direct:
-            os.pwrite(direct_handle.fd, data, offset + len(headers))
-            segment.write(offset, [headers])
-            segment.sync()
-        else:
-            segment.write_synced(offset, [headers, data])
-    taken = time.process_time() - started
-    segment.close()
-    return taken
-
-
-def write_log(directory: Path, data: memoryview, direct: bool) -> float:
+def write_log(directory: Path, data: memoryview, direct: bool, *, is_cached: bool) -> float:
     """Return the CPU seconds for writing as much to a WAL segment."""
     segment = RealDisk(directory).create("segment", CHUNK_SIZE)
-    descriptor = os.open(directory / "segment", os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
-    aligned = mmap.mmap(-1, MiB)
-    aligned[:] = data
-    if direct:
+    if not is_cached:
         segment.sync_and_drop_cache()
     started = time.process_time()
     for offset in OFFSETS:
         if direct:
-            aligned[:] = data
-            os.pwrite(descriptor, aligned, offset)
-        else:
             segment.write_synced(offset, [data])
+        else:
+            segment.write(offset, [data])
+            segment.sync()
     taken = time.process_time() - started
-    os.close(descriptor)
     segment.close()
     return taken
 
@@ -138,8 +117,8 @@ JOBS: dict[str, Callable[[Path, memoryview, bool], float]] = {
     "new chunk file": write_chunk,
     "overwrite, cached": partial(overwrite_chunk, is_cached=True),
     "overwrite, not cached": partial(overwrite_chunk, is_cached=False),
-    "WAL, copied": write_log,
-    "WAL, padded": write_padded_log,
+    "WAL, cached": partial(write_log, is_cached=True),
+    "WAL, not cached": partial(write_log, is_cached=False),
 }
 
 

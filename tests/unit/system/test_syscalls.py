@@ -39,13 +39,13 @@ for name in [name for name in dir(os) if name.startswith("RWF_")]:
 os.preadv, os.pwritev = without_flags(os.preadv), without_flags(os.pwritev)
 
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile
-from curve_storage.consensus.wal.disk import RealFile
+from curve_storage.consensus.wal.disk import RealDisk
 
 path = Path(sys.argv[1])
 path.touch()
 synced = []
 os.fdatasync = lambda descriptor: synced.append(os.pread(descriptor, 4, DATA_START))
-RealFile(path).write_synced(DATA_START, [b"da", b"ta"])
+RealDisk(path.parent).open(path.name).write_synced(DATA_START, [b"da", b"ta"])
 assert synced == [b"data"], "the write must be followed by a sync"
 
 chunk, target = ChunkFile.__new__(ChunkFile), bytearray(4)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from curve_storage.consensus.api import Buffer
+from curve_storage.consensus.wal.direct_io import MIN_DIRECT_BYTES, DirectIoWriter
 from curve_storage.errors import DiskFailed
 from curve_storage.system import syscalls
 from curve_storage.system.atomic_file import fsync_directory
@@ -71,9 +72,10 @@ class Disk(Protocol):
 
 
 class RealFile:
-    """A `DiskFile` on the local file system."""
+    """A `DiskFile` on the local file system. All files of a WAL share `direct`."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, direct: DirectIoWriter) -> None:
+        self._direct = direct
         self.name = path.name
         self._path = path
         try:
@@ -105,6 +107,7 @@ class RealFile:
             raise _disk_error(error, self._path, "cannot read") from error
 
     def write(self, offset: int, buffers: Sequence[Buffer]) -> None:
+        self._direct.forget_last_page()
         try:
             for start in range(0, len(buffers), _IOV_MAX):
                 part = buffers[start : start + _IOV_MAX] if len(buffers) > _IOV_MAX else buffers
@@ -120,9 +123,14 @@ class RealFile:
             raise _disk_error(error, self._path, "cannot write") from error
 
     def write_synced(self, offset: int, buffers: Sequence[Buffer]) -> None:
+        size = sum(len(buffer) for buffer in buffers)
+        if size >= MIN_DIRECT_BYTES and self._write_directly(offset, buffers):
+            self.sync()
+            return
+        self._direct.forget_last_page()
         if _DSYNC and len(buffers) <= _IOV_MAX:
             try:
-                if os.pwritev(self._fd, buffers, offset, _DSYNC) == sum(len(buffer) for buffer in buffers):
+                if os.pwritev(self._fd, buffers, offset, _DSYNC) == size:
                     return
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:
@@ -130,6 +138,12 @@ class RealFile:
         # The single call was unavailable or wrote only a part, so write everything and sync separately.
         self.write(offset, buffers)
         self.sync()
+
+    def _write_directly(self, offset: int, buffers: Sequence[Buffer]) -> bool:
+        try:
+            return self._direct.write(self._path, offset, buffers)
+        except OSError as error:
+            raise _disk_error(error, self._path, "cannot write") from error
 
     def sync(self) -> None:
         try:
@@ -153,6 +167,7 @@ class RealDisk:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._direct = DirectIoWriter()
         try:
             directory.mkdir(parents=True, exist_ok=True)
             for leftover in directory.glob("*.new"):
@@ -169,7 +184,7 @@ class RealDisk:
             raise _disk_error(error, self._directory, "cannot list") from error
 
     def open(self, name: str) -> RealFile:
-        return RealFile(self._directory / name)
+        return RealFile(self._directory / name, self._direct)
 
     def create(self, name: str, size: int) -> RealFile:
         path = self._directory / name
@@ -193,7 +208,7 @@ class RealDisk:
         except OSError as error:
             temporary.unlink(missing_ok=True)
             raise _disk_error(error, path, "cannot create") from error
-        return RealFile(path)
+        return RealFile(path, self._direct)
 
     def remove(self, name: str) -> None:
         try:

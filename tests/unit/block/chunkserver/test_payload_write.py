@@ -18,7 +18,7 @@ from curve_storage.units import BLOCK_SIZE, KiB
 LENGTH = 256 * KiB
 
 
-@pytest.mark.parametrize("case", ["direct", "buffered", "unaligned buffer", "no O_DIRECT", "short write"])
+@pytest.mark.parametrize("case", ["direct", "unaligned buffer", "no O_DIRECT", "short write"])
 def test_payload_is_readable_once_its_checksums_are_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
@@ -43,7 +43,7 @@ def test_payload_is_readable_once_its_checksums_are_set(
             patch.setattr(os, "open", refuse_direct)
         if case == "short write":
             patch.setattr(os, "pwrite", lambda fd, part, at: real_pwrite(fd, part[: 8 * BLOCK_SIZE], at))
-        write = ChunkPayloadWrite(path, BLOCK_SIZE, data, direct=case != "buffered")
+        write = ChunkPayloadWrite(path, BLOCK_SIZE, data)
         write.write()
         write.sync()
     found = chunk.read_blocking(BLOCK_SIZE, LENGTH)

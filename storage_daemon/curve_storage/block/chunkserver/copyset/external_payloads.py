@@ -61,7 +61,6 @@ class Replica(Protocol):
     allocations: AllocationTable
     layers: LayerTable
     deferred: DeferredWrites
-    leader: bool
 
     async def try_repair(self, index: int, chunk_id: int, blocks: Sequence[int]) -> bool: ...
 
@@ -131,10 +130,7 @@ class ExternalPayloads:
             # Pinning keeps the file from being recycled. A new chunk gets its file now, unless few are left.
             if not chunks.pin_file(target.chunk):
                 return None
-            # Most followers serve no reads, so only the leader's page cache is worth filling.
-            write = ChunkPayloadWrite(
-                chunks.path / chunk_file_name(target.chunk), target.offset, entry.payload, direct=not replica.leader
-            )
+            write = ChunkPayloadWrite(chunks.path / chunk_file_name(target.chunk), target.offset, entry.payload)
         except (CurveError, OSError):
             # Applying the entry deals with a full or failed disk.
             self._release_if_unused(target.chunk)

@@ -38,10 +38,8 @@ _MIN_FREE_BYTES: Final = 256 * MiB
 class ChunkPayloadWrite:
     """A write that stores a log entry's data durably in its chunk file instead of in the WAL.
 
-    It writes whole blocks at `offset` of `file`, and implements `consensus.payloads.PayloadWrite`.
-
-    Args:
-        direct: Whether to bypass the page cache if the file system and the alignment of `data` allow it.
+    It writes whole blocks at `offset` of `file`, and implements `consensus.payloads.PayloadWrite`. It bypasses the
+    page cache if the file system and the alignment of `data` allow it.
 
     Attributes:
         reference: The checksum of each block, in the format of the checksum table. The WAL stores this instead.
@@ -51,7 +49,7 @@ class ChunkPayloadWrite:
         OSError: The file cannot be opened, or there is no space.
     """
 
-    def __init__(self, file: Path, offset: int, data: Buffer, *, direct: bool) -> None:
+    def __init__(self, file: Path, offset: int, data: Buffer) -> None:
         self.file = file
         self.sync_directory = False
         self._position = DATA_START + offset
@@ -59,9 +57,8 @@ class ChunkPayloadWrite:
         self._handle = FileHandle(file)
         self._direct: FileHandle | None = None
         self._ensure_space()
-        if direct:
-            with suppress(OSError):
-                self._direct = FileHandle(file, os.O_DIRECT)
+        with suppress(OSError):
+            self._direct = FileHandle(file, os.O_DIRECT)
         self.reference = block_checksums(data)
 
     def _ensure_space(self) -> None:
