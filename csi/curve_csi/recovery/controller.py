@@ -7,6 +7,7 @@
     taints           Removes the taint that kept pods off a fenced node, once it is no longer needed.
     broken volumes   Restarts the pods of a volume whose file system has become read-only or has shut down.
     restores         Shows the progress of a restore from a backup as events on its PVC.
+    databases        Shows a database that two nodes try to open at the same time as an event on its PVC.
     holders          Detaches the volumes whose VolumeAttachment was force-deleted (*orphaned* attachments).
 
 `options.recover` has the names of the drivers to look after, by their kind: "block" or "fs". `options.node_loss_after`
@@ -24,6 +25,7 @@ from curve_csi.options import Options
 from curve_csi.recovery import node_inventory
 from curve_csi.recovery.broken_volumes import BrokenVolumeRecovery
 from curve_csi.recovery.claim_labels import ClaimLabeler
+from curve_csi.recovery.database_events import DatabaseEvents
 from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
@@ -46,7 +48,8 @@ class RecoveryTiming:
     Attributes:
         lost_node_interval: The shortest interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts, broken volumes and obsolete taints.
-        orphan_interval: The interval between checks for attached volumes without a VolumeAttachment.
+        orphan_interval: The interval between checks for attached volumes without a VolumeAttachment, and for refused
+            databases.
         label_interval: The interval between checks of the labels that name the PVC of each volume, and of restores.
         dead_mount_grace: How long a mount must look dead before its node is examined.
         broken_volume_grace: How long a volume must stay broken before its pods are deleted.
@@ -122,6 +125,9 @@ class Recovery:
                     OrphanedAttachmentRecovery(cluster, objects, driver, timing.unknown_node_timeout).reconcile,
                 )
             )
+        if driver := options.recover.get("fs"):
+            databases = DatabaseEvents(cluster, objects, driver)
+            loops.append(_repeat("databases", timing.orphan_interval, databases.reconcile))
         try:
             await asyncio.gather(*loops)
         finally:

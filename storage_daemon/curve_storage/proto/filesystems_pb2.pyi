@@ -635,6 +635,69 @@ class ReleaseRequest(_message.Message):
 Global___ReleaseRequest: _TypeAlias = ReleaseRequest  # noqa: Y015
 
 @_typing.final
+class RefusedDatabase(_message.Message):
+    """A database of SQLite in WAL mode or of LMDB that one mount could not open, because another one has it open."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MOUNT_ID_FIELD_NUMBER: _builtins.int
+    HOLDER_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    FILESYSTEM_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    HOLDER_NODE_FIELD_NUMBER: _builtins.int
+    mount_id: _builtins.int
+    holder_id: _builtins.int
+    """The mount that has it open."""
+    path: _builtins.str
+    """The path of its lock file, from the root of the file system."""
+    filesystem: _builtins.str
+    """The MDS sets this and the following fields."""
+    node: _builtins.str
+    holder_node: _builtins.str
+    """Empty if that mount has been released."""
+    def __init__(
+        self,
+        *,
+        mount_id: _builtins.int = ...,
+        holder_id: _builtins.int = ...,
+        path: _builtins.str = ...,
+        filesystem: _builtins.str = ...,
+        node: _builtins.str = ...,
+        holder_node: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "holder_id", b"holder_id", "holder_node", b"holder_node", "mount_id", b"mount_id", "node", b"node", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedDatabase: _TypeAlias = RefusedDatabase  # noqa: Y015
+
+@_typing.final
+class RefusedDatabases(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATABASES_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    @_builtins.property
+    def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedDatabase]: ...
+    def __init__(
+        self,
+        *,
+        databases: _abc.Iterable[Global___RefusedDatabase] | None = ...,
+        cluster_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "databases", b"databases"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedDatabases: _TypeAlias = RefusedDatabases  # noqa: Y015
+
+@_typing.final
 class Empty(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -116,6 +116,16 @@ class FilesystemsStub:
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.ReleaseRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
                 _registered_method=True)
+        self.ReportRefusedDatabase = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ReportRefusedDatabase',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabase.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+                _registered_method=True)
+        self.ListRefusedDatabases = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ListRefusedDatabases',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabases.FromString,
+                _registered_method=True)
 
 
 class FilesystemsServicer:
@@ -224,6 +234,19 @@ class FilesystemsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportRefusedDatabase(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListRefusedDatabases(self, request, context):
+        """The reports of the last minute.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_FilesystemsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -306,6 +329,16 @@ def add_FilesystemsServicer_to_server(servicer, server):
                     servicer.ReleaseMount,
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.ReleaseRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+            ),
+            'ReportRefusedDatabase': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRefusedDatabase,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabase.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+            ),
+            'ListRefusedDatabases': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRefusedDatabases,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabases.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -742,6 +775,60 @@ class Filesystems:
             '/curve.filesystems.v1.Filesystems/ReleaseMount',
             curve__storage_dot_proto_dot_filesystems__pb2.ReleaseRequest.SerializeToString,
             curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportRefusedDatabase(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/ReportRefusedDatabase',
+            curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabase.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRefusedDatabases(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/ListRefusedDatabases',
+            curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabases.FromString,
             options,
             channel_credentials,
             insecure,

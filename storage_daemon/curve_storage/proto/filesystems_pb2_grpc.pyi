@@ -58,6 +58,9 @@ class FilesystemsStub:
     Publish: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.PublishRequest, _filesystems_pb2.Filesystem]
     OpenMount: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.MountRequest, _filesystems_pb2.Access]
     ReleaseMount: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.ReleaseRequest, _filesystems_pb2.Empty]
+    ReportRefusedDatabase: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.RefusedDatabase, _filesystems_pb2.Empty]
+    ListRefusedDatabases: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.RefusedDatabases]
+    """The reports of the last minute."""
 
 @_typing.type_check_only
 class FilesystemsAsyncStub(FilesystemsStub):
@@ -87,6 +90,9 @@ class FilesystemsAsyncStub(FilesystemsStub):
     Publish: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.PublishRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     OpenMount: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.MountRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
     ReleaseMount: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.ReleaseRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    ReportRefusedDatabase: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.RefusedDatabase, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    ListRefusedDatabases: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.RefusedDatabases]  # type: ignore[assignment]
+    """The reports of the last minute."""
 
 class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
     """Creation and deletion each take two calls. In between, the caller updates the object store and the metaservers. Every
@@ -209,5 +215,20 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
         request: _filesystems_pb2.ReleaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def ReportRefusedDatabase(
+        self,
+        request: _filesystems_pb2.RefusedDatabase,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def ListRefusedDatabases(
+        self,
+        request: _filesystems_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.RefusedDatabases, _abc.Awaitable[_filesystems_pb2.RefusedDatabases]]:
+        """The reports of the last minute."""
 
 def add_FilesystemsServicer_to_server(servicer: FilesystemsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,8 +1,9 @@
-"""SQLite with its default rollback journal keeps exactly its committed transactions, whichever mount recovers."""
+"""SQLite keeps exactly its committed transactions, whichever mount recovers. WAL mode is limited to one mount."""
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import itertools
 import os
 import random
@@ -16,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from curve_storage.proto import filesystems_pb2 as pb
 from tests.integration.fs import sqlite_writer
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
@@ -40,6 +42,21 @@ print(flush=True)
 input()
 connection.execute("update account set batches = 7")
 os.kill(os.getpid(), signal.SIGKILL)
+"""
+WAL_POD = """
+import sqlite3, sys
+connection = sqlite3.connect(sys.argv[1], timeout=1, isolation_level=None)
+for line in sys.stdin:
+    try:
+        connection.execute("pragma journal_mode = wal")
+        # Without syncs, the commits stay on the node until something else sends them.
+        connection.execute("pragma synchronous = off")
+        connection.execute("create table if not exists events (name primary key)")
+        connection.execute("insert into events values (?)", [line.strip()])
+        print("committed", flush=True)
+    except sqlite3.Error as error:
+        print(error, flush=True)
+connection.close()
 """
 _numbers = itertools.count(1)
 
@@ -161,3 +178,80 @@ def test_sqlite_loses_no_commit_when_space_runs_out(space: Claim, tmp_path: Path
         with database.writer(side):
             database.wait_for("committed", 2)
         database.verify(1 - side)
+
+
+class WalPod:
+    """A process that keeps a database open in WAL mode, and inserts a row whenever it is asked to."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+
+    def begin_insert(self, name: str) -> None:
+        print(name, file=self.process.stdin, flush=True)
+
+    def result(self) -> str:
+        """Wait for the end of an insert, and return "committed" or the error."""
+        assert self.process.stdout is not None
+        return self.process.stdout.readline().strip()
+
+    def insert(self, name: str) -> str:
+        self.begin_insert(name)
+        return self.result()
+
+
+@contextmanager
+def wal_pod(path: Path) -> Iterator[WalPod]:
+    command = [sys.executable, "-c", WAL_POD, str(path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield WalPod(process)
+        finally:
+            process.kill()
+
+
+def test_wal_database_is_refused_to_a_second_mount_and_reported(space: Claim) -> None:
+    def reported_paths() -> list[str]:
+        reply = space.files.on_cluster(lambda cluster: cluster.mds.filesystems.ListRefusedDatabases(pb.Empty()))
+        return [each.path for each in reply.databases if each.node and each.holder_node]
+
+    here, there = (path / "refused.db" for path in space.paths)
+    with wal_pod(here) as first, wal_pod(here) as neighbour, wal_pod(there) as second:
+        assert first.insert("first") == neighbour.insert("neighbour") == "committed"
+        assert second.insert("second") == "locking protocol"
+        until(lambda: "/claim/refused.db-shm" in reported_paths())
+        assert first.insert("again") == "committed"
+
+
+@pytest.mark.parametrize("end", ["exit", "kill", "kill after a restart of the data process"])
+def test_rolling_update_of_a_wal_database_loses_no_commit(space: Claim, end: str) -> None:
+    name = f"{next(_numbers)}.db"
+    with wal_pod(space.paths[0] / name) as old, wal_pod(space.paths[1] / name) as new:
+        assert old.insert("old 0") == "committed"
+        # The new pod retries its lock for ten seconds, and so gets in at the first possible moment.
+        new.begin_insert("new 0")
+        for number in range(1, 20):
+            assert old.insert(f"old {number}") == "committed"
+        if "restart" in end:
+            space.kill_data_process(0)
+        if end == "exit":
+            old.process.communicate()
+        else:
+            old.process.kill()
+        assert new.result() == "committed" or new.insert("new 0") == "committed"
+        assert new.insert("new 1") == "committed"
+        new.process.communicate()
+    for path in space.paths:
+        with closing(connect(path / name)) as connection:
+            assert connection.execute("pragma integrity_check").fetchall() == [("ok",)]
+            assert connection.execute("select count(*) from events").fetchall() == [(22,)]
+
+
+def test_blocking_request_for_the_lock_of_lmdb_fails_on_a_second_mount(space: Claim) -> None:
+    """These are the calls with which LMDB opens a database."""
+    with (space.paths[0] / "lock.mdb").open("w+b") as first, (space.paths[1] / "lock.mdb").open("r+b") as second:
+        fcntl.lockf(first, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)
+        first.truncate(8192)
+        fcntl.lockf(first, fcntl.LOCK_SH | fcntl.LOCK_NB, 1)
+        for request in (fcntl.LOCK_EX | fcntl.LOCK_NB, fcntl.LOCK_SH):
+            with pytest.raises(BlockingIOError):
+                fcntl.lockf(second, request, 1)

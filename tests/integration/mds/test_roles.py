@@ -139,7 +139,8 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "viewer": "GetStatus GetPlacement Locate List ListDirectory ListTrash ListPools ListServers "
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets "
-        "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes Fetch",
+        "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes Fetch "
+        "ReportRefusedDatabase",
         "chunkserver": "RegisterChunkServer Report GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment Fetch",
     }

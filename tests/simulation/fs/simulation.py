@@ -32,6 +32,7 @@ from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs import store as files_store
 from tests.simulation.fs.coherence import CoherenceWorkload
 from tests.simulation.fs.coherence_races import CoherenceRaceWorkload
+from tests.simulation.fs.databases import DatabaseWorkload
 from tests.simulation.fs.hostile import HostileClient
 from tests.simulation.fs.kernel import Kernel
 from tests.simulation.fs.ledger import everything, inconsistency
@@ -68,6 +69,7 @@ _OF_CLUSTERS = {
 _WORKLOADS = {
     "coherence": CoherenceWorkload,
     "coherence races": CoherenceRaceWorkload,
+    "databases": DatabaseWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
     "recalled lease": RecalledLeaseWorkload,
@@ -559,6 +561,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     `focus` is the kind of fault to inject most often, or one of these workloads:
 
     - "coherence": the kernels cache names and attributes, and every change must be seen everywhere at once.
+    - "databases": the mounts take turns with a database that only one of them may have open.
     - "locks": the mounts compete for locks on a few files.
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.

@@ -87,6 +87,21 @@ def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LockManager, "_flush", _nothing)
 
 
+@mutation("Two mounts get the shared lock of an SQLite or LMDB database", FILES, "databases")
+def databases_are_shared(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "_check_database_not_in_use", lambda *_: None)
+
+
+@mutation("A database lock is released before the database's other files are committed", FILES, "databases")
+def database_is_released_unflushed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LockManager, "_flush_database", _nothing)
+
+
+@mutation("A database is taken from a mount that has not been fenced", FILES, "databases")
+def expired_mounts_lose_databases(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "_keeps_locks", lambda partition, ino, session: sessions.is_alive(partition, session))
+
+
 @mutation("A lock is granted although another mount has the file's delegation", FILES, "locks")
 def delegations_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_check_not_delegated", lambda *_, **__: None)

@@ -341,6 +341,12 @@ def test_mount_that_is_cut_off_does_not_answer_from_an_expired_lease() -> None:
     simulation.run(1, focus="stale lease")
 
 
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 9))])
+def test_one_mount_at_a_time_has_a_database_open_and_sees_all_commits(seed: int) -> None:
+    counts = simulation.run(seed, 100, focus="databases").world.counts
+    assert counts["databases opened"] > 2 and counts["databases refused"] > 2, counts
+
+
 def test_recalled_lease_sends_the_rest_of_its_journal() -> None:
     simulation.run(2, focus="recalled lease")
 

@@ -3,6 +3,9 @@
 Locks also make data visible across mounts. Before a lock is released, the writes that are still only on this node are
 sent: those *staged* on its disk, and those in the *journals*. After one is acquired, the kernel drops outdated pages.
 
+A *database lock* (see `fs.protocol.database_locks`) also protects the database's other files, so their staged writes
+are sent before it is released.
+
 The metaserver keeps the locks, but does not queue requests, so a blocking request polls until the lock is free. For a
 busy file, it may briefly *delegate* the granting of locks to one mount. `LockDelegations` hides that from this module,
 except for the argument `wait`: if another mount has the delegation, a request with `wait` gives it a short time to
@@ -15,6 +18,7 @@ A file's `releasing` mutex is held while a close gives up locks, so that a new r
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
@@ -24,9 +28,10 @@ from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.lock_delegations import LockDelegations
-from curve_storage.fs.protocol.model import FileLock, Inode
+from curve_storage.fs.protocol import database_locks
+from curve_storage.fs.protocol.model import INO_BITS, FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode
-from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.locks import DATABASE_IN_USE, CloseLocks, SetLock
 
 T = TypeVar("T")
 _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
@@ -65,6 +70,8 @@ class _Waiter:
 class LockManager:
     """Acquires and releases a mount's locks. Methods raise OSError or CurveError.
 
+    Testing or acquiring a database lock that another mount has raises DATABASE_IN_USE, and never waits.
+
     `is_current` returns whether an inode that was requested at a monotonic time still has all changes by other mounts.
     """
 
@@ -75,6 +82,8 @@ class LockManager:
         self._metadata = filesystem.metadata
         self._handles = filesystem.handles
         self.session = filesystem.metadata.session
+        self._refused_owners: dict[int, set[int]] = {}
+        """For each open file, the owners whose last request was for an exclusive database lock, and was refused."""
         self._polls_by_file = FairQueue()
         self._polls_by_quota_dir = FairQueue()
 
@@ -94,7 +103,7 @@ class LockManager:
             # A shared lock may replace an exclusive one, so flush as if releasing that.
             await self._flush(ino)
             await self._metadata.flush_journals(ino)
-        inode = await self._delegations.execute(SetLock(ino, lock), wait=wait)
+        inode = await self._set_lock(ino, lock, wait)
         # Record the owner again, because a close in another thread may have removed the first record.
         await self._record_owner(ino, handle, lock)
         # The metaserver returns the current inode with the lock, which shows whether the cached pages are outdated.
@@ -102,6 +111,24 @@ class LockManager:
             await self._refresh(inode)
         else:
             await self._refresh_after_delegated_grant(ino)
+
+    async def _set_lock(self, ino: int, lock: FileLock, wait: bool) -> Inode | None:
+        """Request a lock, and return the file's inode if a metaserver has sent it.
+
+        If LMDB cannot get the exclusive database lock, it takes the shared one and trusts the lock file's content. That
+        content is outdated if the other mount has failed in between, so both requests must be refused.
+        """
+        refused = self._refused_owners.get(ino)
+        if refused is not None and lock.owner in refused:
+            refused.remove(lock.owner)
+            if not lock.exclusive:
+                raise OSError(DATABASE_IN_USE, os.strerror(DATABASE_IN_USE))
+        try:
+            return await self._delegations.execute(SetLock(ino, lock), wait=wait)
+        except OSError as error:
+            if error.errno == DATABASE_IN_USE and lock.exclusive:
+                self._refused_owners.setdefault(ino, set()).add(lock.owner)
+            raise
 
     async def _refresh_after_delegated_grant(self, ino: int) -> None:
         """Update the kernel's pages after this mount has granted a lock by itself, and so has received no inode.
@@ -178,8 +205,7 @@ class LockManager:
         The journals are sent too, so that the failure of this node cannot undo what was done under the lock.
         """
         if self._handles.has_locked(ino, lock.owner):
-            await self._flush(ino)
-            await self._metadata.flush_journals(ino)
+            await self._send_writes(ino, lock)
             await self._delegations.execute(SetLock(ino, lock, release=True))
 
     async def on_close(self, ino: int, owner: int) -> None:
@@ -187,7 +213,7 @@ class LockManager:
         if self._handles.has_locked(ino, owner):
             with self._filesystem.using(ino) as file:
                 async with file.releasing:
-                    await self._flush(ino)
+                    await self._send_writes(ino, None)
                     await self._delegations.execute(CloseLocks(ino, [owner], last=False))
                     self._handles.on_unlock(ino, owner)
 
@@ -199,7 +225,10 @@ class LockManager:
         """
         if not self._handles.is_open_on_locked_file(ino, handle):
             return
-        await self._flush(ino)
+        if self._handles.by_inode[ino][handle]:
+            await self._send_writes(ino, None)
+        else:
+            await self._flush(ino)
         owners_by_handle = self._handles.by_inode[ino]
         owners = list(owners_by_handle[handle])
         last = len(owners_by_handle) == 1
@@ -211,6 +240,32 @@ class LockManager:
     def on_closed(self, ino: int) -> None:
         """Record that the last handle of a file has been released."""
         self._delegations.on_closed(ino)
+        self._refused_owners.pop(ino, None)
+
+    async def _send_writes(self, ino: int, released: FileLock | None) -> None:
+        """Send what the next holder must see, before the range of `released` or, if that is None, any is unlocked."""
+        await self._flush(ino)
+        await self._flush_database(ino, released)
+        await self._metadata.flush_journals(ino)
+
+    async def _flush_database(self, ino: int, released: FileLock | None) -> None:
+        """If a database lock may be released, commit the staged writes of all files in the same quota directory.
+
+        SQLite closes its lock file before its `-wal` file, and a process that is killed closes its files in any order.
+        """
+        with self._filesystem.using(ino) as lock_file:
+            inode = lock_file.content.inode
+        # A data process does not know the inodes of the files that it has taken over. Such a file may be any of them.
+        if inode is not None:
+            byte = database_locks.locked_byte(inode)
+            if byte is None or (released is not None and not released.start <= byte <= released.last):
+                return
+        for file in list(self._filesystem.files.values()):
+            other = file.content.inode
+            may_share_quota_dir = inode is None or other is None or other.quota_dir == inode.quota_dir
+            if may_share_quota_dir and file.ino >> INO_BITS == ino >> INO_BITS:
+                with suppress(OSError, CurveError):
+                    await self._filesystem.flush(file.ino)
 
     async def _flush(self, ino: int) -> None:
         # close and fsync report a failed flush. It must not prevent the lock from being released.

@@ -75,7 +75,7 @@ from curve_storage.fs.protocol.requests.gc import (
 )
 from curve_storage.fs.protocol.requests.invalidations import InvalidationsReply, WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import RecallLease, RecallReply, WatchLease, WatchReply
-from curve_storage.fs.protocol.requests.locks import GetLock, ListLocks, ListLocksReply, LockReply
+from curve_storage.fs.protocol.requests.locks import GetLock, ListLocks, LockReply
 from curve_storage.fs.protocol.requests.partitions import DescribePartition, ExportPage, PartitionReply
 from curve_storage.fs.protocol.requests.quotas import (
     GetQuotaDirectory,
@@ -192,7 +192,7 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case GetLock():
             return LockReply(lock=locks.find_conflict(partition, query.ino, query.lock))
         case ListLocks():
-            return ListLocksReply(locks=locks.list_locks(partition, query.ino))
+            return locks.list_locks(partition, query.ino)
         case GetUsage():
             return UsageReply(
                 usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage,

@@ -40,6 +40,7 @@ from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
+from curve_storage.fs.mount.refused_databases import RefusedDatabaseReporter
 from curve_storage.fs.mount.summary import (
     DirectReadSummary,
     DirectWriteSummary,
@@ -191,7 +192,9 @@ class FilesystemMount:
         self._remote.watch_invalidations = InvalidationPoller(filesystem, kernel_cache, self._remote).watch
         await self._recover_first_partition()
         filesystem.start(cache.run())
-        return FilesystemOperations(filesystem, kernel_cache, mount_point)
+        operations = FilesystemOperations(filesystem, kernel_cache, mount_point)
+        operations.locks.on_database_refused = RefusedDatabaseReporter(filesystem, self._cluster).on_refused
+        return operations
 
     async def _recover_first_partition(self) -> None:
         """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready.

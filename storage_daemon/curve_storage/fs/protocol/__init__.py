@@ -5,6 +5,7 @@ copyset (a Raft group) of metaservers. File data is stored in an object store, a
 slices. This package does no I/O of its own.
 
 - `model`: inodes, slices, locks, quotas and their limits.
+- `database_locks`: the locks of SQLite in WAL mode and of LMDB, which only one mount at a time may hold.
 - `checksums`: the checksums of file data.
 - `requests`: the commands and queries that clients send to a partition, and their replies.
 - `snapshots`: the records of snapshots, and the items in which they store directory trees.

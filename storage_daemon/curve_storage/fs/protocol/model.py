@@ -255,6 +255,13 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         self.slice_records += sign * other.slice_records
 
 
+class EntryName(msgspec.Struct, array_like=True, frozen=True):
+    """A name in the directory with the inode number `parent`."""
+
+    parent: int
+    name: bytes
+
+
 class Inode(msgspec.Struct, array_like=True):
     """The attributes of a file, directory, symbolic link or special file.
 
@@ -332,6 +339,11 @@ class Inode(msgspec.Struct, array_like=True):
     """The ranges that fallocate(2) has charged to the quotas, whether or not they have been written since."""
     stored_in_preallocated: int = 0
     """The part of `stored_bytes` that is within `preallocated`."""
+    lock_file_name: EntryName | None = None
+    """The last name that the file was given among those that databases use for lock files. See `database_locks`.
+
+    A lock request names only the inode, which otherwise does not know its names.
+    """
 
     @property
     def is_directory(self) -> bool:

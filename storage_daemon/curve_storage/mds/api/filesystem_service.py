@@ -169,3 +169,13 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
     async def ReleaseMount(self, request: pb.ReleaseRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(context, lambda term: term.mounts.release(request.mount_id, calling_node()))
         return pb.Empty()
+
+    async def ReportRefusedDatabase(self, request: pb.RefusedDatabase, context: Context[Any, Any]) -> pb.Empty:
+        (await self._term_for_client(context)).refused_databases.report(request, caller=calling_node())
+        return pb.Empty()
+
+    async def ListRefusedDatabases(self, request: pb.Empty, context: Context[Any, Any]) -> pb.RefusedDatabases:
+        term = await self._term_for_client(context)
+        cluster = term.context.tables.cluster
+        cluster_id = cluster.cluster_id if cluster else ""
+        return pb.RefusedDatabases(databases=term.refused_databases.current(), cluster_id=cluster_id)

@@ -30,6 +30,7 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import attributes, file_charges, trash_entries, unlinked_inodes
 from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol.database_locks import is_lock_file_name
 from curve_storage.fs.protocol.model import (
     INO_BITS,
     MAX_LINKS,
@@ -37,6 +38,7 @@ from curve_storage.fs.protocol.model import (
     MAX_SYMLINK_LENGTH,
     ROOT_INO,
     DirEntry,
+    EntryName,
     Inode,
 )
 from curve_storage.fs.protocol.requests.base import InodeReply, encode
@@ -355,6 +357,8 @@ def _add_entry(
     store_entry(partition, parent, name, inode.ino, position)
     if inode.is_directory:
         inode.parent = parent.ino
+    elif is_lock_file_name(name):
+        inode.lock_file_name = EntryName(parent.ino, name)
     _update_counts(partition, parent, inode, 1, time)
 
 

@@ -8,6 +8,10 @@ The locks of a file that only one mount locks can be delegated to it for a short
 `fs.client.lock_delegations`). The stored locks are then out of date, so other mounts wait until they are returned. If
 that mount's session expires first, it counts as having held a conflicting lock.
 
+A *database lock* (see `fs.protocol.database_locks`) is granted to one mount at a time, even if it is shared. The locks
+on a database's lock file stay until their session has ended. Revoking them would not stop the old holder, which writes
+to the database's other files, and may take no further lock before it does.
+
 A *session* is the record of one mount. It has *expired* if the mount has sent no command for SESSION_TTL, and it
 becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.
 """
@@ -22,13 +26,16 @@ from msgspec.structs import replace
 
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol import database_locks
 from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests.base import InodeReply, Reply, encode
 from curve_storage.fs.protocol.requests.leases import RecallReply
 from curve_storage.fs.protocol.requests.locks import (
+    DATABASE_IN_USE,
     MAX_DELEGATED_LOCKS,
     CloseLocks,
     DelegationReply,
+    ListLocksReply,
     ReturnLocks,
     ReturnReply,
     SetLock,
@@ -125,17 +132,49 @@ def _revoke(partition: Partition, locks: LockTable, revoked: set[int]) -> None:
     ]
 
 
-def list_locks(partition: Partition, ino: int) -> list[FileLock]:
-    """Return the locks of a file, except those of expired sessions, which block nobody."""
-    return [lock for lock in _load(partition, ino).held if sessions.is_alive(partition, lock.session)]
+def _is_database_lock_file(partition: Partition, ino: int) -> bool:
+    return database_locks.locked_byte(partition.peek(ino)) is not None
+
+
+def _keeps_locks(partition: Partition, ino: int, session: int) -> bool:
+    """Return whether a session's locks on a file are in force. If not, they block nobody and can be revoked."""
+    if _is_database_lock_file(partition, ino):
+        return not sessions.load(partition, session).ended
+    return sessions.is_alive(partition, session)
+
+
+def _find_database_holder(partition: Partition, ino: int, locks: LockTable) -> int:
+    """Return the session that has the database lock on a file, or 0. A delegate may have it, and so counts too."""
+    if not _is_database_lock_file(partition, ino):
+        return 0
+    inode = partition.peek(ino)
+    holders = [locks.delegate, *(lock.session for lock in locks.held if database_locks.is_database_lock(inode, lock))]
+    return next((session for session in holders if session and _keeps_locks(partition, ino, session)), 0)
+
+
+def _check_database_not_in_use(partition: Partition, ino: int, locks: LockTable, requested: FileLock) -> None:
+    """Fail with DATABASE_IN_USE if the requested lock is a database lock, and another mount has one."""
+    is_database_lock = database_locks.is_database_lock(partition.peek(ino), requested)
+    if is_database_lock and _find_database_holder(partition, ino, locks) not in (0, requested.session):
+        fail(DATABASE_IN_USE)
+
+
+def list_locks(partition: Partition, ino: int) -> ListLocksReply:
+    """Return the locks of a file that are in force."""
+    locks = _load(partition, ino)
+    return ListLocksReply(
+        locks=[lock for lock in locks.held if _keeps_locks(partition, ino, lock.session)],
+        database_holder=_find_database_holder(partition, ino, locks),
+    )
 
 
 def find_conflict(partition: Partition, ino: int, requested: FileLock) -> FileLock | None:
-    """Return a lock of a live session that conflicts with the requested one, or None."""
+    """Return a lock that is in force and conflicts with the requested one, or None."""
     locks = _load(partition, ino)
+    _check_database_not_in_use(partition, ino, locks, requested)
     _check_not_delegated(locks, requested.session, releases=False)
     conflicting = (lock for lock in locks.held if _conflicts(lock, requested))
-    return next((lock for lock in conflicting if sessions.is_alive(partition, lock.session)), None)
+    return next((lock for lock in conflicting if _keeps_locks(partition, ino, lock.session)), None)
 
 
 def check_not_revoked(partition: Partition, ino: int, session: int) -> None:
@@ -145,21 +184,22 @@ def check_not_revoked(partition: Partition, ino: int, session: int) -> None:
 
 
 def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply:
-    """Acquire or release an advisory lock on a file. Fails with EAGAIN if a live session holds a conflicting one.
+    """Acquire or release an advisory lock on a file. Fails as `SetLock` describes.
 
-    If an expired session holds a conflicting lock, all its locks on the file are revoked.
+    If a session holds a conflicting lock that is no longer in force, all its locks on the file are revoked.
     """
     inode = partition.inode(request.ino)
     lock = replace(request.lock, session=session)
     if lock.start > lock.last:
         fail(errno.EINVAL)
     locks = _load(partition, inode.ino)
-    _check_not_delegated(locks, session, releases=request.release)
-    if not request.release:
+    if request.release:
+        _check_not_delegated(locks, session, releases=True)
+    else:
         check_not_revoked(partition, inode.ino, session)
         if find_conflict(partition, inode.ino, lock) is not None:
             fail(errno.EAGAIN)
-        # Any lock that still conflicts belongs to an expired session.
+        # Any lock that still conflicts belongs to a session that has expired or ended.
         _revoke(partition, locks, {other.session for other in locks.held if _conflicts(other, lock)})
     locks.held = remove_range(locks.held, lock) if request.release else add_lock(locks.held, lock)
     if len(locks.held) > MAX_LOCKS_PER_FILE:
@@ -222,7 +262,8 @@ def recall(partition: Partition, ino: int, session: int) -> RecallReply:
         return RecallReply()
     if locks.recalled_at is None:
         locks.recalled_at = now
-    if not sessions.is_alive(partition, locks.delegate) or now - locks.recalled_at > _MAX_RECALL_MS:
+    is_overdue = now - locks.recalled_at > _MAX_RECALL_MS and not _is_database_lock_file(partition, ino)
+    if is_overdue or not _keeps_locks(partition, ino, locks.delegate):
         _revoke(partition, locks, {locks.delegate})
         locks = LockTable(locks.held, locks.revoked_sessions)
     _store(partition, ino, locks)

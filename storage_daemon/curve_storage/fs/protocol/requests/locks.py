@@ -8,6 +8,7 @@ before the command (RELEASE_FIRST), or send the command at once (KEEP_LEASE). `w
 
 from __future__ import annotations
 
+import errno
 from typing import Annotated, Final
 
 from msgspec import Meta
@@ -26,6 +27,8 @@ from curve_storage.fs.protocol.requests.traits import (
 
 MAX_DELEGATED_LOCKS: Final = 16
 """The most locks that a file may have under a delegation."""
+DATABASE_IN_USE: Final = errno.ETXTBSY
+"""The errno with which `SetLock` and `GetLock` refuse a database lock that another mount has. See `database_locks`."""
 
 
 class LockReply(Reply):
@@ -35,9 +38,10 @@ class LockReply(Reply):
 
 
 class ListLocksReply(Reply):
-    """The locks that live sessions hold on a file."""
+    """The locks on a file that are in force, and the session that has its database lock, or 0."""
 
     locks: list[FileLock] = []
+    database_holder: int = 0
 
 
 class DelegationReply(Reply):
