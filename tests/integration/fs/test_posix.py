@@ -5,12 +5,14 @@ from __future__ import annotations
 import ctypes
 import errno
 import fcntl
+import itertools
 import mmap
 import os
 import random
 import signal
 import sqlite3
 import stat
+import statistics
 import struct
 import subprocess
 import sys
@@ -435,6 +437,35 @@ def test_ofd_lock_is_released_when_its_file_is_closed(here: Path, there: Path) -
             with refused(errno.EAGAIN):
                 fcntl.fcntl(other, fcntl.F_OFD_SETLK, whole)
         fcntl.fcntl(other, fcntl.F_OFD_SETLKW, whole)
+
+
+BUSY_WORKER = """
+import fcntl, os, sys, time
+file = os.open(sys.argv[1], os.O_RDWR)
+for number in range(1 << 30):
+    fcntl.flock(file, fcntl.LOCK_EX)
+    os.pwrite(file, b"%9d" % number, 0)
+    time.sleep(0.02)
+    fcntl.flock(file, fcntl.LOCK_UN)
+"""
+
+
+@pytest.mark.parametrize("mount", ["same", "other"])
+def test_worker_that_relocks_at_once_does_not_starve_a_waiter(here: Path, there: Path, mount: str) -> None:
+    (here / "file").write_bytes(b"0")
+    path = (here if mount == "same" else there) / "file"
+    with subprocess.Popen([sys.executable, "-c", BUSY_WORKER, here / "file"]) as worker, path.open("rb", 0) as file:
+        try:
+            until(lambda: int(path.read_bytes()) > 20)
+            rounds = []
+            for _ in range(10):
+                fcntl.flock(file, fcntl.LOCK_EX)
+                rounds.append(int(os.pread(file.fileno(), 9, 0)))
+                fcntl.flock(file, fcntl.LOCK_UN)
+        finally:
+            worker.kill()
+    # The two normally alternate. The worker gets extra rounds only while the waiter's request is on its way.
+    assert statistics.median(later - earlier for earlier, later in itertools.pairwise(rounds)) == 1, rounds
 
 
 def test_process_blocked_on_lock_can_be_terminated(here: Path, there: Path) -> None:

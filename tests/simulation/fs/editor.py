@@ -44,7 +44,7 @@ class Editor:
                 await self._lock(span, exclusive, wait=False)
                 await self._unlock()
                 await self._pause_and(pauses, self._read)
-            await self._lock(span, exclusive, wait=self.rng.random() < 0.2)
+            await self._lock(span, exclusive, wait=self.rng.random() < self.program.load.share_of_waits)
         for _ in range(self.rng.randint(1, 5)):
             await self._pause_and(pauses, self.rng.choice(steps))
         if self.rng.random() < 0.6:

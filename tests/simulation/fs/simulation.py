@@ -36,6 +36,7 @@ from tests.simulation.fs.databases import DatabaseWorkload
 from tests.simulation.fs.hostile import HostileClient
 from tests.simulation.fs.kernel import Kernel
 from tests.simulation.fs.ledger import everything, inconsistency
+from tests.simulation.fs.lock_queues import LockQueueWorkload
 from tests.simulation.fs.maintenance_races import MaintenanceRaceWorkload
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers
 from tests.simulation.fs.patches import simulated_files
@@ -70,6 +71,7 @@ _WORKLOADS = {
     "coherence": CoherenceWorkload,
     "coherence races": CoherenceRaceWorkload,
     "databases": DatabaseWorkload,
+    "lock queues": LockQueueWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
     "recalled lease": RecalledLeaseWorkload,
@@ -385,7 +387,7 @@ class FilesLife(ClusterRun):
             world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
             world.object_servers = ObjectServers(world)
             volumes = False
-        nodes = 3 if workload is CoherenceRaceWorkload else nodes
+        nodes = 3 if workload in (CoherenceRaceWorkload, LockQueueWorkload) else nodes
         self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         # The scripted scenarios need a mount that takes leases.
@@ -562,6 +564,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
 
     - "coherence": the kernels cache names and attributes, and every change must be seen everywhere at once.
     - "databases": the mounts take turns with a database that only one of them may have open.
+    - "lock queues": a script checks the order of lock waiters, and then most lock requests are blocking.
     - "locks": the mounts compete for locks on a few files.
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.

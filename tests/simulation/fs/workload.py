@@ -55,6 +55,7 @@ class Workload:
             self.share_of_names = 0.85
             self.strangers = rng.choice((0.03, 0.15))
         self.share_of_locks = 0.35
+        self.share_of_waits = 0.2
         self.names = Names(world.history)
         self.files = {(home, name): SharedFile(world.history) for home in self.homes for name in (b"f", b"g")}
         self.logs = {home: Log() for home in self.homes}

@@ -25,6 +25,7 @@ from curve_storage.fs.client.write_behind.lost_changes import LostChanges
 from curve_storage.fs.metadata import keys, partition, queries, sessions
 from curve_storage.fs.metadata.ops import attributes, content, leases, locks, preallocation, read_leases, slices
 from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictError, Partition
+from curve_storage.fs.metaserver import lock_queues
 from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
@@ -100,6 +101,26 @@ def database_is_released_unflushed(patch: pytest.MonkeyPatch) -> None:
 @mutation("A database is taken from a mount that has not been fenced", FILES, "databases")
 def expired_mounts_lose_databases(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_keeps_locks", lambda partition, ino, session: sessions.is_alive(partition, session))
+
+
+@mutation("A free lock is granted although it is a waiter's turn", FILES, "lock queues")
+def newcomers_overtake_waiters(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "_check_no_waiter_is_first", lambda *_: None)
+
+
+@mutation("A new leader queues waiters in the order of their polls", FILES, "lock queues")
+def new_leaders_reorder_waiters(patch: pytest.MonkeyPatch) -> None:
+    original = lock_queues.LockQueues._replace_entries
+    patch.setattr(
+        lock_queues.LockQueues,
+        "_replace_entries",
+        lambda self, session, waiters: original(self, session, [replace(each, waited_ms=0) for each in waiters]),
+    )
+
+
+@mutation("The waiters of a disconnected mount stay in the queue", FILES, "lock queues")
+def dead_waiters_keep_their_turn(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lock_queues, "WAITER_TTL", 1e6)
 
 
 @mutation("A lock is granted although another mount has the file's delegation", FILES, "locks")

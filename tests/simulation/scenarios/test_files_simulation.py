@@ -347,6 +347,11 @@ def test_one_mount_at_a_time_has_a_database_open_and_sees_all_commits(seed: int)
     assert counts["databases opened"] > 2 and counts["databases refused"] > 2, counts
 
 
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(each, marks=pytest.mark.slow) for each in range(3, 9))])
+def test_lock_waiters_are_served_in_order_and_every_wait_ends(seed: int) -> None:
+    simulation.run(seed, 100, focus="lock queues")
+
+
 def test_recalled_lease_sends_the_rest_of_its_journal() -> None:
     simulation.run(2, focus="recalled lease")
 

@@ -28,14 +28,18 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.metadata import commands, queries
+from curve_storage.fs.metadata.ops.locks import locks_in_force
+from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
+from curve_storage.fs.metaserver.lock_queues import LockQueues
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO, FileLock
 from curve_storage.fs.protocol.requests.base import META_READ, REQUEST_HEADER, Reply, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query, decode_reply
 from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.locks import DelegateLocks, SetLock, WatchLocks
 from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.requests.sessions import RenewSession
@@ -61,6 +65,7 @@ class Calls:
         self.fatal_error: CurveError | None = None
         self.before: Hook = _nothing
         self.after: Hook = _nothing
+        self.queries: list[Query] = []
         self.next_key = itertools.count(1).__next__
         self._world = world
         self._generation = generation
@@ -71,12 +76,20 @@ class Calls:
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         head = RequestHeader._make(REQUEST_HEADER.unpack(pack(self._generation, None)))
         if kind == META_READ:
-            return SimpleNamespace(payload=encode(self._world.query(head, decode_query(payload))))
+            return SimpleNamespace(payload=encode(await self._answer(head, decode_query(payload))))
         command = decode_command(payload)
         await self.before(command)
         result = self._world.apply(head, command)
         await self.after(command)
         return SimpleNamespace(payload=result)
+
+    async def _answer(self, head: RequestHeader, query: Query) -> Reply:
+        self.queries.append(query)
+        if not isinstance(query, WatchLocks):
+            return self._world.query(head, query)
+        answered: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._world.lock_queues.watch(head.session, query, lambda reply: answered.done() or answered.set_result(reply))
+        return await answered
 
 
 class Mount:
@@ -147,6 +160,7 @@ class World:
         self.engine = KvStore(directory / "db", shared_cache(MiB), create=True)
         self.exports = ExportViews(self.engine)
         self.numbers = itertools.count(1)
+        self.change_leader()
         self._wall = 0
         self.filesystem = pb.Filesystem(id=1, name="test")
         self.add_partition()
@@ -160,9 +174,16 @@ class World:
         self.apply(RequestHeader(1, 1, number), FormatPartition(1, 600))
         return number << INO_BITS | ROOT_INO
 
+    def change_leader(self) -> None:
+        """Forget the lock waiters of partition 0, as a new leader does."""
+        self.lock_queues = LockQueues(SystemClock(), lambda ino: locks_in_force(Partition(self.engine, 1, 0), ino))
+
     def apply(self, head: RequestHeader, command: Command) -> bytes:
+        if isinstance(command, SetLock | DelegateLocks):
+            command = self.lock_queues.add_waiters(head.session, command)
         outcome = commands.execute(self.engine, head, self._wall, command)
         self.engine.write(outcome.changes, outcome.ranges)
+        self.lock_queues.on_applied(command)
         if isinstance(outcome.result, CurveError):
             raise outcome.result
         return outcome.result

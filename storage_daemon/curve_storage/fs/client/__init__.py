@@ -13,6 +13,7 @@ process continues. None of it is synced: a power failure loses what the applicat
 - `page_cache`, `kernel_view`: when the kernel must drop its cached pages.
 - `unlinked_files`: keeps files that are unlinked but open charged to their quota.
 - `lock_delegations`: grants the locks of a busy file without asking the metaservers.
+- `lock_waiters`: keeps the places of blocking lock requests in the queues of the metaservers.
 - `background`: session renewal and periodic flushes.
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.
 - `meta`: requests to the metaservers. `write_behind`: write leases and journals. `read_cache`: read leases.

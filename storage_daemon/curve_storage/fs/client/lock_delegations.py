@@ -170,19 +170,34 @@ class LockDelegations:
             if not await self._handle_refusal(ino, reply.errno, wait):
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
-    async def find_conflict(self, ino: int, requested: FileLock, *, wait: bool) -> FileLock | None:
+    async def find_conflict(self, ino: int, requested: FileLock) -> FileLock | None:
         """Return a lock that conflicts with the requested one, or None.
 
-        Another mount's delegation counts as a lock on the whole file. See `execute` for `wait`.
+        Another mount's delegation counts as a lock on the whole file, unless it is returned within a short time.
         """
         requested = replace(requested, session=self._metadata.session)
         while (delegation := await self._find(ino)) is None:
             reply = await self._metadata.query(ino, GetLock(ino, requested), expected=_DELEGATED)
             if not reply.errno:
                 return reply.lock
-            if not await self._handle_refusal(ino, reply.errno, wait):
+            if not await self._handle_refusal(ino, reply.errno, wait=True):
                 return _WHOLE_FILE
         return locks.first_conflict(delegation.table, requested)
+
+    async def end_for_waiter(self, ino: int) -> None:
+        """Give the locks of a file back to the metaserver, because only that can queue a blocking request.
+
+        This mount's delegation ends in the background. If another mount's is being recalled, this waits for the recall.
+        """
+        self._pause_delegating(ino)
+        if (delegation := self._by_ino.get(ino)) is not None:
+            delegation.end()
+        if ino in self._recalls:
+            recall, _ = self._recalls[ino]
+            await asyncio.wait([recall])
+            if self._metadata.calls.fatal_error is None:
+                # Raise the error of a failed recall.
+                recall.result()
 
     def on_closed(self, ino: int) -> None:
         """Record that the mount no longer has a file open."""

@@ -6,10 +6,10 @@ sent: those *staged* on its disk, and those in the *journals*. After one is acqu
 A *database lock* (see `fs.protocol.database_locks`) also protects the database's other files, so their staged writes
 are sent before it is released.
 
-The metaserver keeps the locks, but does not queue requests, so a blocking request polls until the lock is free. For a
-busy file, it may briefly *delegate* the granting of locks to one mount. `LockDelegations` hides that from this module,
+The metaserver keeps the locks, and queues the blocking requests that have to wait (see `lock_waiters`). For a busy
+file, it may briefly *delegate* the granting of locks to one mount. `LockDelegations` hides that from this module,
 except for the argument `wait`: if another mount has the delegation, a request with `wait` gives it a short time to
-return it. Without `wait`, the file counts as locked at once, which suits a caller that polls anyway.
+return it. Without `wait`, the file counts as locked at once, which suits a caller that goes on to wait in the queue.
 
 A *handle* identifies an open file description. The *owner* of a lock is the kernel's ID for one of those or a process.
 A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
@@ -18,28 +18,26 @@ A file's `releasing` mutex is held while a close gives up locks, so that a new r
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from curve_storage.aio.backoff import Backoff
-from curve_storage.aio.fair_queue import FairQueue
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.lock_delegations import LockDelegations
+from curve_storage.fs.client.lock_waiters import LockWaiters
 from curve_storage.fs.protocol import database_locks
 from curve_storage.fs.protocol.model import INO_BITS, FileLock, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode
-from curve_storage.fs.protocol.requests.locks import DATABASE_IN_USE, CloseLocks, SetLock
+from curve_storage.fs.protocol.requests.locks import DATABASE_IN_USE, WAITER_FIRST, WAITER_TTL, CloseLocks, SetLock
 
 T = TypeVar("T")
 _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
 """Seconds between the attempts of a non-blocking flock(2)."""
-_PROMPT_POLLS: Final = 6
-"""How often a waiter checks a lock before it has to share `_POLL_INTERVAL` with the others."""
-_POLL_INTERVAL: Final = 0.02
-"""The minimum seconds between two checks by the long waiters of one quota directory, however many they are."""
+_WAITER_DELAYS: Final = [0.002, 0.005, 0.02, 0.075, 0.25, 0.5, WAITER_TTL]
+"""Seconds between the attempts of a non-blocking request while it is a waiter's turn. They outlast a dead waiter."""
 
 
 async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
@@ -56,15 +54,6 @@ async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
         except asyncio.CancelledError:
             cancelled = True
     return task.result(), cancelled
-
-
-class _Waiter:
-    """The polling state of one blocking request. Its file's `quota_dir` is looked up only if the wait is long."""
-
-    def __init__(self, ino: int) -> None:
-        self.ino = ino
-        self.backoff = Backoff(0.002, 0.1)
-        self.quota_dir: int | None = None
 
 
 class LockManager:
@@ -84,26 +73,25 @@ class LockManager:
         self.session = filesystem.metadata.session
         self._refused_owners: dict[int, set[int]] = {}
         """For each open file, the owners whose last request was for an exclusive database lock, and was refused."""
-        self._polls_by_file = FairQueue()
-        self._polls_by_quota_dir = FairQueue()
+        self._waiters = LockWaiters(filesystem)
 
-    async def find_conflict(self, ino: int, requested: FileLock, wait: bool = True) -> FileLock | None:
+    async def find_conflict(self, ino: int, requested: FileLock) -> FileLock | None:
         """Return a lock that conflicts with the requested one, or None."""
         with self._filesystem.using(ino) as file:
             # Wait for a release in progress, because close(2) returns before its FUSE RELEASE request is handled.
             async with file.releasing:
                 pass
-        return await self._delegations.find_conflict(ino, requested, wait=wait)
+        return await self._delegations.find_conflict(ino, requested)
 
-    async def acquire(self, ino: int, handle: int, lock: FileLock, wait: bool = True) -> None:
-        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it."""
+    async def acquire(self, ino: int, handle: int, lock: FileLock, wait: bool = True, waiter_id: int = 0) -> None:
+        """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it, or WAITER_FIRST."""
         # Record the owner first, so that closing the file releases the lock even if this process crashes meanwhile.
         await self._record_owner(ino, handle, lock)
         if not lock.exclusive:
             # A shared lock may replace an exclusive one, so flush as if releasing that.
             await self._flush(ino)
             await self._metadata.flush_journals(ino)
-        inode = await self._set_lock(ino, lock, wait)
+        inode = await self._set_lock(SetLock(ino, lock, waiter=waiter_id), wait)
         # Record the owner again, because a close in another thread may have removed the first record.
         await self._record_owner(ino, handle, lock)
         # The metaserver returns the current inode with the lock, which shows whether the cached pages are outdated.
@@ -112,22 +100,23 @@ class LockManager:
         else:
             await self._refresh_after_delegated_grant(ino)
 
-    async def _set_lock(self, ino: int, lock: FileLock, wait: bool) -> Inode | None:
+    async def _set_lock(self, command: SetLock, wait: bool) -> Inode | None:
         """Request a lock, and return the file's inode if a metaserver has sent it.
 
         If LMDB cannot get the exclusive database lock, it takes the shared one and trusts the lock file's content. That
         content is outdated if the other mount has failed in between, so both requests must be refused.
         """
-        refused = self._refused_owners.get(ino)
+        lock = command.lock
+        refused = self._refused_owners.get(command.ino)
         if refused is not None and lock.owner in refused:
             refused.remove(lock.owner)
             if not lock.exclusive:
                 raise OSError(DATABASE_IN_USE, os.strerror(DATABASE_IN_USE))
         try:
-            return await self._delegations.execute(SetLock(ino, lock), wait=wait)
+            return await self._delegations.execute(command, wait=wait)
         except OSError as error:
             if error.errno == DATABASE_IN_USE and lock.exclusive:
-                self._refused_owners.setdefault(ino, set()).add(lock.owner)
+                self._refused_owners.setdefault(command.ino, set()).add(lock.owner)
             raise
 
     async def _refresh_after_delegated_grant(self, ino: int) -> None:
@@ -151,13 +140,20 @@ class LockManager:
     async def acquire_nonblocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Take a lock without blocking. Raises EAGAIN if another owner holds it.
 
-        A flock(2) lock is retried briefly, because the holder's mount releases it only after close(2) has returned.
+        A flock(2) lock is retried briefly, because the holder's mount releases it only after close(2) has returned. So
+        is a free lock for which it is a waiter's turn, because that waiter may be gone and never take it.
         """
-        for delay in _RELEASE_DELAYS if lock.is_flock else []:
-            with suppress(BlockingIOError):
-                return await self.acquire(ino, handle, lock)
-            await asyncio.sleep(delay)
-        await self.acquire(ino, handle, lock)
+        release_delays = list(_RELEASE_DELAYS) if lock.is_flock else []
+        waiter_delays = list(_WAITER_DELAYS)
+        while True:
+            try:
+                await self.acquire(ino, handle, lock)
+                return
+            except BlockingIOError as error:
+                delays = waiter_delays if error.errno == WAITER_FIRST else release_delays
+            if not delays:
+                raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            await asyncio.sleep(delays.pop(0))
 
     async def _record_owner(self, ino: int, handle: int, lock: FileLock) -> None:
         with self._filesystem.using(ino) as file:
@@ -166,36 +162,33 @@ class LockManager:
 
     async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
-        waiter = _Waiter(ino)
-        while True:
-            taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
-            if taken:
-                return
-            if cancelled:
-                raise asyncio.CancelledError
-            # Poll with a query, which is cheaper than the command that acquires the lock.
-            await self._pause_before_poll(waiter)
-            while await self.find_conflict(ino, lock, wait=False) is not None:
-                await self._pause_before_poll(waiter)
-
-    async def _pause_before_poll(self, waiter: _Waiter) -> None:
-        """Back off and, after a long wait, also queue for a turn. All pods of the node share this process."""
-        await asyncio.sleep(waiter.backoff.next())
-        if waiter.backoff.attempts <= _PROMPT_POLLS:
+        started = self._filesystem.clock.monotonic()
+        if await self._attempt(ino, handle, lock, 0):
             return
-        if waiter.quota_dir is None:
-            waiter.quota_dir = (await self._filesystem.query_inode(waiter.ino, GetInode(waiter.ino))).quota_dir
-        # The inner queue limits the polls of a whole quota directory. The outer one lets only one waiter for each file
-        # into it, so that many waiters for one file do not delay the waiter for another.
-        async with self._polls_by_file.turn(waiter.ino):
-            await self._polls_by_quota_dir.pause(waiter.quota_dir, _POLL_INTERVAL)
+        waiter = self._waiters.add(ino, lock, started)
+        try:
+            while True:
+                await self._delegations.end_for_waiter(ino)
+                await waiter.wait_for_turn()
+                if await self._attempt(ino, handle, lock, waiter.id):
+                    return
+                self._waiters.wait_again(waiter)
+        finally:
+            self._waiters.remove(waiter)
 
-    async def _try_acquire(self, ino: int, handle: int, lock: FileLock) -> bool:
+    async def _attempt(self, ino: int, handle: int, lock: FileLock, waiter_id: int) -> bool:
+        """Request a lock once, and return whether it was granted. A cancellation is raised only if it was not."""
+        is_granted, is_cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock, waiter_id))
+        if is_cancelled and not is_granted:
+            raise asyncio.CancelledError
+        return is_granted
+
+    async def _try_acquire(self, ino: int, handle: int, lock: FileLock, waiter_id: int) -> bool:
         with suppress(BlockingIOError):
-            await self.acquire(ino, handle, lock, wait=False)
+            await self.acquire(ino, handle, lock, wait=False, waiter_id=waiter_id)
             return True
         # flock(2) drops the old lock when a conversion blocks. Otherwise two holders that both upgrade would deadlock.
-        if lock.is_flock:
+        if lock.is_flock and not waiter_id:
             await self.unlock(ino, lock)
         return False
 

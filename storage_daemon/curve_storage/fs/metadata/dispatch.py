@@ -240,7 +240,7 @@ def _run_mount_command(
         case CloseLocks():
             return locks.close_locks(partition, command, session_id)
         case DelegateLocks():
-            return locks.delegate(partition, command.ino, session_id)
+            return locks.delegate(partition, command, session_id)
         case ReturnLocks():
             return locks.end_delegation(partition, command, session_id)
         case RecallLocks():

@@ -75,7 +75,7 @@ from curve_storage.fs.protocol.requests.gc import (
 )
 from curve_storage.fs.protocol.requests.invalidations import InvalidationsReply, WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import RecallLease, RecallReply, WatchLease, WatchReply
-from curve_storage.fs.protocol.requests.locks import GetLock, ListLocks, LockReply
+from curve_storage.fs.protocol.requests.locks import GetLock, ListLocks, LockReply, LockTurnsReply, WatchLocks
 from curve_storage.fs.protocol.requests.partitions import DescribePartition, ExportPage, PartitionReply
 from curve_storage.fs.protocol.requests.quotas import (
     GetQuotaDirectory,
@@ -186,9 +186,11 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case WatchLease():
             # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
             return WatchReply()
-        # As with `WatchLease`, this only validates the query, and the service sends the real reply.
+        # As with `WatchLease`, these only validate the query, and the service sends the real reply.
         case WatchInvalidations():
             return InvalidationsReply()
+        case WatchLocks():
+            return LockTurnsReply()
         case GetLock():
             return LockReply(lock=locks.find_conflict(partition, query.ino, query.lock))
         case ListLocks():

@@ -54,6 +54,7 @@ from curve_storage.fs.protocol.requests.leases import (
     WatchLease,
     WatchReply,
 )
+from curve_storage.fs.protocol.requests.locks import DelegateLocks, SetLock, WatchLocks
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth, WriteBudgetReply
 from curve_storage.fs.protocol.requests.traits import Sender
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
@@ -126,13 +127,17 @@ class MetaService:
         if isinstance(command, ExpireTrash):
             # All replicas must get the same result, so the leader writes the state of the disks into the command.
             payload = encode(ExpireTrash(disk_nearly_full=self._disks.is_nearly_full(header.group)))
+        if isinstance(command, SetLock | DelegateLocks):
+            payload = encode(self._machine(header.group).lock_queues(header).add_waiters(header.session, command))
 
         def on_done(outcome: Any, error: CurveError | None) -> None:
             if error is not None:
                 request.fail(error)
                 return
             try:
-                holders = self._machine(header.group).cache_holders(header)
+                machine = self._machine(header.group)
+                holders = machine.cache_holders(header)
+                machine.lock_queues(header).on_applied(command)
             except CurveError as failure:
                 request.fail(Unavailable(f"this replica has failed: {failure.what}", todo="Retry"))
                 return
@@ -200,13 +205,17 @@ class MetaService:
         machine = self._machine(header.group)
         if isinstance(query, GetSpace):
             query.disk_nearly_full = self._disks.is_nearly_full(header.group)
-        # WatchInvalidations and WatchLease are long polls, which are answered when something happens. For them, this
-        # only validates the request.
+        # The queries named Watch are long polls, which are answered when something happens. For them, this only
+        # validates the request.
         reply = machine.query(header, query)
         if isinstance(query, WatchInvalidations):
             # Each mount has at most one poll, and hundreds of them must not make the server look overloaded.
             request.stop_counting()
             machine.cache_holders(header).watch(header.session, query, lambda r: request.reply(b"", encode(r)))
+            return
+        if isinstance(query, WatchLocks):
+            request.stop_counting()
+            machine.lock_queues(header).watch(header.session, query, lambda r: request.reply(b"", encode(r)))
             return
         # The mount's kernel may cache this reply, so record that the mount must be told when it changes.
         if header.cached:

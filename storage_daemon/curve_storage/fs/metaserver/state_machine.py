@@ -32,13 +32,16 @@ from curve_storage.clock import Clock, SystemClock
 from curve_storage.consensus.api import CheckpointPolicy, Membership, SnapshotSink, SnapshotSource
 from curve_storage.errors import Corruption, CurveError, NewerVersion, StoreReadOnly
 from curve_storage.fs.metadata import commands, keys, queries, sessions
+from curve_storage.fs.metadata.ops import locks
 from curve_storage.fs.metadata.partition import KeyReader, Partition
 from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver.cache_holders import CacheHolders
 from curve_storage.fs.metaserver.deferred_writes import DeferredWrites
 from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore
+from curve_storage.fs.metaserver.lock_queues import LockQueues
 from curve_storage.fs.protocol.dump_format import Pair
+from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, Reply, RequestHeader
 from curve_storage.fs.protocol.requests.codec import Query, decode_command
 from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
@@ -193,10 +196,11 @@ class MetadataStateMachine:
         """Do nothing, because `apply` leaves no work to finish at the end of a batch."""
 
     def on_role(self, leader: bool, term: int) -> None:
-        """Forget what mounts have cached, because another leader may have answered them in the meantime."""
+        """Forget what mounts have cached and wait for, because another leader may have answered them meanwhile."""
         self._term = term
         self._inherited_until = self._context.clock.monotonic() + HOLD_SECONDS
         self._holders: dict[tuple[int, int], CacheHolders] = {}
+        self._lock_queues: dict[tuple[int, int], LockQueues] = {}
 
     def cache_holders(self, head: RequestHeader) -> CacheHolders:
         """Return the leader's record of which mounts may have cached which inodes of an existing partition.
@@ -213,6 +217,16 @@ class MetadataStateMachine:
             counts = self._context.invalidations
             self._holders[key] = CacheHolders(clock, self._term, counts, mounts, self._inherited_until)
         return self._holders[key]
+
+    def lock_queues(self, head: RequestHeader) -> LockQueues:
+        """Return the leader's queues of the blocking lock requests in a partition. They are not replicated."""
+        key = (head.filesystem, head.partition)
+        if key not in self._lock_queues:
+            self._lock_queues[key] = LockQueues(self._context.clock, partial(self._read_locks, head))
+        return self._lock_queues[key]
+
+    def _read_locks(self, head: RequestHeader, ino: int) -> list[FileLock] | None:
+        return self.inspect(head, lambda partition: locks.locks_in_force(partition, ino))
 
     def inspect(self, head: RequestHeader, read: Callable[[Partition], _T]) -> _T:
         """Call `read` on the applied state of a partition, and return its result. The partition need not exist."""

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import fcntl
 import os
-import stat
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +14,8 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import NoSpace
-from curve_storage.fs.client import locks
-from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, ROOT_INO, FileLock
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, FileLock
 from curve_storage.fs.protocol.requests.codec import Command
-from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.requests.slices import Write
@@ -219,42 +216,3 @@ async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int)
     assert call.cancelled() == (kind == fcntl.F_WRLCK)
     await other.lock(others)
     assert await other.read() == b"x" * 2 * INLINE_LIMIT
-
-
-@pytest.mark.virtual_time
-@pytest.mark.parametrize("files", [1, 30])
-async def test_waiters_for_locks_share_a_limited_rate_of_checks(
-    world: Any, files: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(locks, "_PROMPT_POLLS", 0)
-    one = world.mount(1)
-    other = world.mount(2)
-    checks = []
-    find_conflict = one.locking.find_conflict
-    loop = asyncio.get_running_loop()
-    monkeypatch.setattr(
-        one.locking, "find_conflict", lambda *given, wait: checks.append(given) or find_conflict(*given, wait=wait)
-    )
-    held = FileLock(0, 1, 0, MAX_INT64, True, True)
-    inodes = []
-    for number in range(files + 1):
-        create = CreateInode(ROOT_INO, b"%d" % number, stat.S_IFREG, 0, 0, 0, 1)
-        inodes.append((await other.files.metadata.execute(ROOT_INO, create)).inode.ino)
-        await other.files.metadata.execute(inodes[-1], SetLock(inodes[-1], held))
-
-    async def wait_for(ino: int, owner: int) -> None:
-        handle, _ = await one.files.open(next(world.numbers), ino, os.O_RDWR)
-        await one.locking.acquire_blocking(ino, handle, FileLock(0, owner, 0, MAX_INT64, True, True))
-
-    started = loop.time()
-    waiters = [asyncio.create_task(wait_for(inodes[number % files], number)) for number in range(90)]
-    last = asyncio.create_task(wait_for(inodes[-1], 1))
-    await until(lambda: len(checks) >= 15)
-    await other.files.metadata.execute(inodes[-1], SetLock(inodes[-1], held, release=True))
-    before = len(checks)
-    await asyncio.wait_for(last, 30)
-    assert len(checks) - before < 2 * files + 30
-    assert len(checks) <= 1 + (loop.time() - started) / 0.019
-    for each in waiters:
-        each.cancel()
-    await asyncio.wait(waiters)

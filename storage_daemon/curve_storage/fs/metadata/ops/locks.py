@@ -1,8 +1,8 @@
 """Advisory flock(2) and fcntl(2) locks that are enforced across mounts.
 
-The metaserver never queues a lock request; clients poll. The lock of an expired session stays until another mount
-requests it. After that, the old holder cannot change the file until it has closed it, because its applications still
-believe that they hold the lock.
+Blocking requests are queued only in the leader's memory (see `fs.metaserver.lock_queues`). The lock of an expired
+session stays until another mount requests it. After that, the old holder cannot change the file until it has closed it,
+because its applications still believe that they hold the lock.
 
 The locks of a file that only one mount locks can be delegated to it for a short time (see
 `fs.client.lock_delegations`). The stored locks are then out of date, so other mounts wait until they are returned. If
@@ -33,7 +33,9 @@ from curve_storage.fs.protocol.requests.leases import RecallReply
 from curve_storage.fs.protocol.requests.locks import (
     DATABASE_IN_USE,
     MAX_DELEGATED_LOCKS,
+    WAITER_FIRST,
     CloseLocks,
+    DelegateLocks,
     DelegationReply,
     ListLocksReply,
     ReturnLocks,
@@ -103,14 +105,15 @@ def _has_same_owner(one: FileLock, other: FileLock) -> bool:
     return (one.session, one.owner, one.is_flock) == (other.session, other.owner, other.is_flock)
 
 
-def _conflicts(one: FileLock, other: FileLock) -> bool:
+def conflicts(one: FileLock, other: FileLock) -> bool:
+    """Return whether two locks cannot be held at the same time."""
     overlap = one.is_flock == other.is_flock and one.start <= other.last and other.start <= one.last
     return overlap and (one.exclusive or other.exclusive) and not _has_same_owner(one, other)
 
 
 def first_conflict(held: list[FileLock], requested: FileLock) -> FileLock | None:
     """Return the first of these locks that conflicts with the requested one, or None."""
-    return next((lock for lock in held if _conflicts(lock, requested)), None)
+    return next((lock for lock in held if conflicts(lock, requested)), None)
 
 
 def _check_not_delegated(locks: LockTable, session: int, *, releases: bool) -> None:
@@ -159,11 +162,30 @@ def _check_database_not_in_use(partition: Partition, ino: int, locks: LockTable,
         fail(DATABASE_IN_USE)
 
 
+def _in_force(partition: Partition, ino: int, locks: LockTable) -> list[FileLock]:
+    holders = {session for session in {lock.session for lock in locks.held} if _keeps_locks(partition, ino, session)}
+    return [lock for lock in locks.held if lock.session in holders]
+
+
+def locks_in_force(partition: Partition, ino: int) -> list[FileLock] | None:
+    """Return the locks on a file that block other requests, or None if they are delegated and so unknown."""
+    locks = _load(partition, ino)
+    return None if locks.delegate else _in_force(partition, ino, locks)
+
+
+def _check_no_waiter_is_first(partition: Partition, request: SetLock, locks: LockTable) -> None:
+    """Fail with WAITER_FIRST if an earlier, conflicting request could be granted now."""
+    if request.ahead:
+        held = _in_force(partition, request.ino, locks)
+        if any(first_conflict(held, waiter) is None for waiter in request.ahead):
+            fail(WAITER_FIRST)
+
+
 def list_locks(partition: Partition, ino: int) -> ListLocksReply:
     """Return the locks of a file that are in force."""
     locks = _load(partition, ino)
     return ListLocksReply(
-        locks=[lock for lock in locks.held if _keeps_locks(partition, ino, lock.session)],
+        locks=_in_force(partition, ino, locks),
         database_holder=_find_database_holder(partition, ino, locks),
     )
 
@@ -173,7 +195,7 @@ def find_conflict(partition: Partition, ino: int, requested: FileLock) -> FileLo
     locks = _load(partition, ino)
     _check_database_not_in_use(partition, ino, locks, requested)
     _check_not_delegated(locks, requested.session, releases=False)
-    conflicting = (lock for lock in locks.held if _conflicts(lock, requested))
+    conflicting = (lock for lock in locks.held if conflicts(lock, requested))
     return next((lock for lock in conflicting if _keeps_locks(partition, ino, lock.session)), None)
 
 
@@ -199,8 +221,9 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
         check_not_revoked(partition, inode.ino, session)
         if find_conflict(partition, inode.ino, lock) is not None:
             fail(errno.EAGAIN)
+        _check_no_waiter_is_first(partition, request, locks)
         # Any lock that still conflicts belongs to a session that has expired or ended.
-        _revoke(partition, locks, {other.session for other in locks.held if _conflicts(other, lock)})
+        _revoke(partition, locks, {other.session for other in locks.held if conflicts(other, lock)})
     locks.held = remove_range(locks.held, lock) if request.release else add_lock(locks.held, lock)
     if len(locks.held) > MAX_LOCKS_PER_FILE:
         fail(errno.ENOLCK)
@@ -222,10 +245,11 @@ def close_locks(partition: Partition, request: CloseLocks, session: int) -> Repl
     return Reply()
 
 
-def delegate(partition: Partition, ino: int, session: int) -> DelegationReply:
+def delegate(partition: Partition, request: DelegateLocks, session: int) -> DelegationReply:
     """Delegate the locks of a file to a mount and return them, unless another mount has any or they are too many."""
-    locks = _load(partition, partition.inode(ino).ino)
-    is_shared = any(lock.session != session for lock in locks.held)
+    ino = partition.inode(request.ino).ino
+    locks = _load(partition, ino)
+    is_shared = request.has_waiters or any(lock.session != session for lock in locks.held)
     if is_shared or locks.delegate or session in locks.revoked_sessions or len(locks.held) > MAX_DELEGATED_LOCKS:
         return DelegationReply()
     locks.delegate = session

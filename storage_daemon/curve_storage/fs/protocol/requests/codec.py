@@ -55,6 +55,7 @@ Query = (
     | space.GetWriteBudget | space.GetSpace | stores.GetStores | stores.ListUnchangedFiles | trash.ListTrash
     | invalidations.WatchInvalidations | restores.ListAbandonedRestores | snapshots.GetSnapshot
     | snapshots.ListSnapshots | snapshots.GetSnapshotPage | snapshots.GetSnapshotSpace | snapshots.ReadView
+    | locks.WatchLocks
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode

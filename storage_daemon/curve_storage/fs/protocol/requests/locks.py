@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 from typing import Annotated, Final
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from curve_storage.fs.protocol.model import FileLock, Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
@@ -29,6 +29,33 @@ MAX_DELEGATED_LOCKS: Final = 16
 """The most locks that a file may have under a delegation."""
 DATABASE_IN_USE: Final = errno.ETXTBSY
 """The errno with which `SetLock` and `GetLock` refuse a database lock that another mount has. See `database_locks`."""
+WAITER_FIRST: Final = errno.EINPROGRESS
+"""The errno with which `SetLock` refuses a free lock, because it is a waiter's turn. Like EAGAIN, it is raised as
+BlockingIOError."""
+WAITER_TTL: Final = 1.0
+"""Seconds after its last `WatchLocks` for which the waiters of a mount keep others from getting their locks."""
+MAX_WAITERS_AHEAD: Final = 16
+
+
+class LockWaiter(Struct, array_like=True):
+    """A blocking request for a lock, which began `waited_ms` ago.
+
+    Attributes:
+        id: A number above 0 that is unique within the mount's data process.
+        is_acquiring: Whether the mount already knows that it is this waiter's turn.
+    """
+
+    id: Number
+    ino: Number
+    lock: FileLock
+    waited_ms: Number
+    is_acquiring: bool
+
+
+class LockTurnsReply(Reply):
+    """The reply to `WatchLocks`: the IDs of the waiters that should request their locks now."""
+
+    turns: list[int] = []
 
 
 class LockReply(Reply):
@@ -61,11 +88,18 @@ class SetLock(BaseCommand[InodeReply], tag=15):
 
     Like `CloseLocks` and `GetLock`, it fails with EALREADY if the file's locks are delegated to the calling mount. If
     another mount has them, acquiring a lock and `GetLock` fail with EBUSY.
+
+    Attributes:
+        waiter: The ID of the `LockWaiter` whose turn it is, or 0 for a new request.
+        ahead: The conflicting requests of earlier waiters, which the leader fills in. If one of them could be granted,
+            the command fails with WAITER_FIRST.
     """
 
     ino: Number
     lock: FileLock
     release: bool = False
+    waiter: Number = 0
+    ahead: Annotated[list[FileLock], Meta(max_length=MAX_WAITERS_AHEAD)] = []
 
     traits = CommandTraits(
         sender=Sender.ANY_MOUNT,
@@ -93,9 +127,13 @@ class CloseLocks(BaseCommand[Reply], tag=16):
 
 
 class DelegateLocks(BaseCommand[DelegationReply], tag=55):
-    """Let the mount manage a file's locks by itself until `ReturnLocks`, provided that no other mount has any."""
+    """Let the mount manage a file's locks by itself until `ReturnLocks`, provided that no other mount has any.
+
+    The leader sets `has_waiters`, and so refuses the delegation, while requests for the file's locks are queued.
+    """
 
     ino: Number
+    has_waiters: bool = False
 
     traits = CommandTraits(
         sender=Sender.ANY_MOUNT,
@@ -152,5 +190,16 @@ class ListLocks(BaseQuery[ListLocksReply], tag=80):
     """Return all locks that are held on a file."""
 
     ino: Number
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
+
+class WatchLocks(BaseQuery[LockTurnsReply], tag=97):
+    """List all lock waiters of the mount in this partition, and wait briefly for the turn of one of them.
+
+    See `fs.metaserver.lock_queues`.
+    """
+
+    waiters: list[LockWaiter]
 
     traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
