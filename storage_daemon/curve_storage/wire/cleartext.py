@@ -13,7 +13,8 @@ but no credential. Nothing protects the other frames from someone who can alter 
 
 Connections over `node_sockets` take the same steps in every TLS mode. Nobody can eavesdrop on them, so their HELLOs are
 not encrypted, and the confirmation is simply the start of the key. That spares data processes the slow import
-of the cipher library.
+of the cipher library. They name NODE_PROTOCOL instead of PROTOCOL. Otherwise, a socket that relays to the TCP port of a
+server in the mode AuthenticateOnly could make a client send its token in the clear.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from curve_storage.wire.frame import Buffer
 from curve_storage.wire.tls import Handshake, TlsContexts
 
 PROTOCOL: Final = "curve-cleartext/1"
+NODE_PROTOCOL: Final = "curve-node-socket/1"
 KEY_SIZE: Final = 32
 CONFIRMATION_SIZE: Final = 16
 """The size of an encrypted empty message, which consists of the authentication tag."""
@@ -34,6 +36,11 @@ _CIPHER: Final = "hello_cipher"
 """The name under which `get_extra_info` of a transport returns its HelloCipher."""
 
 _accepted: set[CleartextTransport] = set()
+
+
+def protocol_for(contexts: TlsContexts) -> str:
+    """Return the name with which a handshake that uses these contexts offers to continue unencrypted."""
+    return NODE_PROTOCOL if contexts.is_within_node else PROTOCOL
 
 
 def count_accepted() -> int:
@@ -161,7 +168,7 @@ class _Receiver(asyncio.BufferedProtocol):
 
 
 class Switch:
-    """Takes a connection from TLS to cleartext, once both ends have chosen PROTOCOL.
+    """Takes a connection from TLS to cleartext, once both ends have chosen that in the handshake.
 
     Create it as soon as the handshake has ended, before the TLS layer delivers any data.
 

@@ -1,8 +1,11 @@
 """Unix sockets through which clients reach the data-plane servers on their own node, without encrypting the data.
 
 TCP between two pods on a node must be encrypted, because a third pod can intercept it with ARP spoofing. A *node
-socket* cannot be intercepted, as long as only the trusted owner of its directory can create files there. Both ends
-still authenticate each other with a TLS handshake, and then continue as described in `cleartext`.
+socket* cannot be intercepted, because only root and the server's user can connect to it. Both ends still authenticate
+each other with a TLS handshake, and then continue as described in `cleartext`.
+
+A client does not know the servers' user, so it cannot check the owner of the directory. That owner can put a socket of
+its own there, but can relay it only to a TCP port, where the connection stays encrypted.
 
 The name of a socket is the TCP address of its server, which is all that a client knows of it. A client that finds no
 working socket of that name uses TCP. Nothing here creates the directory: if it does not exist, there are no sockets.
@@ -42,12 +45,13 @@ def socket_path(directory: Path, address: str) -> Path:
     return directory / (address.replace("/", "_") + _SUFFIX)
 
 
-def _is_trusted(directory: Path) -> bool:
-    """Return whether the directory exists, and only its owner can put a socket there that relays to the real one."""
+def _sole_writer(directory: Path) -> int | None:
+    """Return the user ID of the directory's owner, or None if it is missing or others may write to it too."""
     try:
-        return not directory.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        status = directory.stat()
     except OSError:
-        return False
+        return None
+    return None if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) else status.st_uid
 
 
 def _enlarge_send_buffer(connection: socket.socket) -> None:
@@ -70,7 +74,7 @@ class NodeSocketConnector:
     async def try_connect(self, protocol: asyncio.BufferedProtocol, address: str) -> bool:
         """Connect a protocol to the server at host:port. Return False if the caller must use TCP and a new protocol."""
         path = socket_path(self._directory, address)
-        if not (_is_trusted(self._directory) and os.path.exists(path)):
+        if _sole_writer(self._directory) is None or not os.path.exists(path):
             return False
         try:
             self._contexts = self._contexts or TlsContexts(self._tls, "client", is_within_node=True)
@@ -109,7 +113,8 @@ class NodeSocketListener:
         """Listen on the socket for the server's own host:port if that is possible. Otherwise clients use TCP."""
         if not os.path.exists(directory):
             return
-        if not _is_trusted(directory):
+        # Another user could replace the new socket with a symbolic link, whose target would get its permissions.
+        if _sole_writer(directory) not in (0, os.geteuid()):
             log.warning("not creating a node socket, because others may write to its directory", path=str(directory))
             return
         self._path = socket_path(directory, address)

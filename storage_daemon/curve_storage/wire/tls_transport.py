@@ -168,12 +168,12 @@ class _Negotiation(asyncio.BufferedProtocol):
         offers_cleartext = self._contexts.permits_cleartext()
         self._handshake = Handshake(loaded.authorities, offers_cleartext)
         # On a server, this also affects handshakes that have begun. `Switch` therefore checks the mode again.
-        loaded.context.set_alpn_protocols([cleartext.PROTOCOL] if offers_cleartext else [])
+        loaded.context.set_alpn_protocols([cleartext.protocol_for(self._contexts)] if offers_cleartext else [])
         return loaded.context
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         secure = cast(asyncio.Transport, transport)
-        if secure.get_extra_info("ssl_object").selected_alpn_protocol() == cleartext.PROTOCOL:
+        if secure.get_extra_info("ssl_object").selected_alpn_protocol() == cleartext.protocol_for(self._contexts):
             handshake = replace(self._handshake, offered_cleartext=True, is_cleartext=True)
             self.switch = cleartext.Switch(secure, self._contexts, handshake)
         else:

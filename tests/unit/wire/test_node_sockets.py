@@ -9,23 +9,24 @@ import ssl
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from curve_storage.errors import Unauthenticated, Unavailable
 from curve_storage.startup.config import TlsFiles
+from curve_storage.startup.tls_mode import TlsMode, write_mode
 from curve_storage.units import MiB
 from curve_storage.wire import tls
 from curve_storage.wire.channel import ChannelPool
-from curve_storage.wire.cleartext import KEY_SIZE, PROTOCOL, count_accepted
+from curve_storage.wire.cleartext import KEY_SIZE, NODE_PROTOCOL, PROTOCOL, count_accepted
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.node_sockets import socket_path
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.token import Keyring, TokenVerifier, volume_scope
 from testkit.certificates import Authority
-from tests.unit.wire.test_cleartext import read_to_end
+from tests.unit.wire.test_cleartext import Eavesdropper, read_to_end
 from tests.unit.wire.test_load import until
 
 pytestmark = pytest.mark.virtual_time
@@ -131,7 +132,7 @@ async def test_tcp_stays_encrypted_beside_a_socket(node: Node) -> None:
 
     def offer_cleartext() -> str | None:
         context = tls.build_context(node.client_files, "client")
-        context.set_alpn_protocols([PROTOCOL])
+        context.set_alpn_protocols([PROTOCOL, NODE_PROTOCOL])
         plain = socket.create_connection(("127.0.0.1", node.port), timeout=20)
         with context.wrap_socket(plain, server_hostname=tls.SERVER_NAME) as secure:
             return secure.selected_alpn_protocol()
@@ -166,6 +167,33 @@ async def test_client_refuses_a_socket_of_a_server_from_another_cluster(node: No
         await impostor.stop()
 
 
+@pytest.mark.parametrize("mode", TlsMode)
+async def test_socket_that_relays_to_the_tcp_port_sees_no_token(node: Node, mode: TlsMode) -> None:
+    write_mode(node.server_files, mode)
+    write_mode(node.client_files, mode)
+    relay = Eavesdropper(node.port)
+    async with await asyncio.start_unix_server(relay.serve, node.path):
+        with suppress(Unavailable):
+            assert await node.call() == ENCRYPTED_TCP
+        await node.pool.close()
+        await until(lambda: node.server.connections == 0)
+    assert relay.connections == 1
+    assert not relay.has_seen(node.token)
+
+
+async def test_server_creates_no_socket_in_the_directory_of_another_user(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other_user = os.geteuid() + 1
+    if os.geteuid() == 0:
+        os.chown(node.sockets, other_user, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: other_user)
+    node.listen()
+    assert not list(node.sockets.iterdir())
+    assert await node.call() == ENCRYPTED_TCP
+
+
 @pytest.mark.parametrize("mode", [0o770, 0o1707])
 async def test_client_ignores_a_directory_that_others_may_write_to(node: Node, mode: int) -> None:
     node.listen()
@@ -195,7 +223,7 @@ async def test_socket_requires_a_token(node: Node) -> None:
 def request_key(path: Path, files: TlsFiles) -> bytes:
     """Shake hands on a socket, and return the key that the server sends to an accepted client."""
     context = tls.build_context(files, "client")
-    context.set_alpn_protocols([PROTOCOL])
+    context.set_alpn_protocols([NODE_PROTOCOL])
     with socket.socket(socket.AF_UNIX) as plain:
         plain.settimeout(20)
         plain.connect(str(path))
