@@ -65,6 +65,8 @@ _MAX_HANDSHAKES: Final = 1024
 """The maximum number of connections whose TLS handshake has not finished."""
 _SWEEP_INTERVAL: Final = 2.5
 """Seconds between the checks of all connections for timeouts and invalid tokens."""
+_OVERLOADED_STALL_SECONDS: Final = 2.0
+"""Replaces `stall_timeout` for a partly received request while the server refuses others, whose place it takes."""
 _CLOSE_TIMEOUT_SECONDS: Final = 5.0
 """How long a closed connection may take to send its remaining replies."""
 
@@ -385,6 +387,11 @@ class ServerConnection(ReplyingConnection):
             self.server.log_peer_error("closing a connection whose token is no longer valid", self, error)
             self.close()
 
+    @property
+    def has_partial_request(self) -> bool:
+        """Whether a request counts toward the in-flight limits, but its payload has not fully arrived."""
+        return self._has_undelivered
+
     def stalled_seconds(self, now: float) -> float:
         """Return how long the peer has been stuck in a frame or not reading replies, as sampled at each call."""
         unsent = self.unsent
@@ -460,6 +467,7 @@ class Server:
         self._unlogged = 0
         self._tls = tls
         self._checked_keyring_version = 0
+        self._refused_at_last_sweep = 0
         self._max_connections = max_connections
         self._hello_timeout = hello_timeout
         self._refused_timeout = refused_timeout
@@ -608,11 +616,16 @@ class Server:
         if self.verifier is not None:
             self._close_invalid_tokens(self.verifier)
         now = self.clock.monotonic()
+        is_overloaded = self.refused > self._refused_at_last_sweep
+        self._refused_at_last_sweep = self.refused
         for connection in list(self._connections):
-            self._close_if_timed_out(connection, now)
+            is_in_the_way = is_overloaded and connection.has_partial_request
+            self._close_if_timed_out(
+                connection, now, _OVERLOADED_STALL_SECONDS if is_in_the_way else self.stall_timeout
+            )
         self._sweeper = asyncio.get_running_loop().call_later(_SWEEP_INTERVAL, self._sweep)
 
-    def _close_if_timed_out(self, connection: ServerConnection, now: float) -> None:
+    def _close_if_timed_out(self, connection: ServerConnection, now: float, stall_timeout: float) -> None:
         """Close a connection that hangs while closing, sends no HELLO, keeps a rejected token, or stalls."""
         if connection.transport is None:
             return
@@ -629,5 +642,5 @@ class Server:
         elif auth.refused_at and now - auth.refused_at > self._refused_timeout:
             # A client that has a valid token will reconnect.
             connection.close()
-        elif connection.stalled_seconds(now) > self.stall_timeout:
+        elif connection.stalled_seconds(now) > stall_timeout:
             connection.close()

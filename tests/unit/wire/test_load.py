@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -19,7 +19,7 @@ from curve_storage.errors import (
     Unimplemented,
 )
 from curve_storage.units import KiB, MiB
-from curve_storage.wire.channel import Channel, ChannelPool
+from curve_storage.wire.channel import Channel, ChannelPool, split_address
 from curve_storage.wire.connection import LARGE_PAYLOAD, RECEIVE_BUFFER
 from curve_storage.wire.frame import HEADER, HEADER_SIZE, REPLY
 from curve_storage.wire.messages import DEFAULT_MAX_META, MessageType, unpack_chunk
@@ -392,3 +392,33 @@ async def test_server_closes_a_connection_that_stalls_in_the_middle_of_a_frame()
     assert (server.inflight, server.inflight_bytes) == (0, 0)
     writer.close()
     await server.stop()
+
+
+@pytest.mark.virtual_time
+async def test_request_that_stalls_on_a_broken_link_soon_gives_way_to_others_but_a_slow_one_does_not() -> None:
+    server = Server(verifier=None, max_inflight_bytes=2 * MiB)
+    server.handle(WRITE, lambda request: request.reply(), scope="any")
+    async with serving(server) as channel:
+        host, port = split_address(channel.address)
+        _, stalled = await asyncio.open_connection(host, port)
+        replies, slow = await asyncio.open_connection(host, port)
+        frame = encode(WRITE, b"", bytes(MiB), request_id=1)
+        sent = 1000
+        stalled.write(frame[:sent])
+        slow.write(frame[:sent])
+        await asyncio.sleep(15)
+        assert server.inflight == 2, "without an overload, a client may pause for longer"
+
+        accepted = 0
+        for _ in range(10):
+            slow.write(frame[sent : sent + 1])
+            sent += 1
+            await asyncio.sleep(1)
+            with suppress(Overloaded):
+                await channel.call(WRITE, b"", bytes(MiB), timeout=30)
+                accepted += 1
+        assert 0 < accepted < 10
+        slow.write(frame[sent:])
+        assert HEADER.unpack(await replies.readexactly(HEADER_SIZE))[2] == REPLY
+        stalled.close()
+        slow.close()
