@@ -71,3 +71,8 @@ def reads_wait_for_the_next_batch(patch: pytest.MonkeyPatch) -> None:
             send(self, member_id, messages, now)
 
     patch.setattr(AppendBatcher, "_send_in_order", hold_too)
+
+
+@mutation("A batch for the slower follower has no size limit", BATCHED_APPENDS, "large batches")
+def batches_have_no_size_limit(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(append_batcher, "MAX_HELD_BYTES", 1 << 40)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -9,12 +10,15 @@ import pytest
 from curve_storage.block.chunkserver import read_handlers, replica_read_handlers
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.leader_client import LeaderClient
+from curve_storage.block.chunkserver.read_handlers import ReadHandlers
 from curve_storage.block.chunkserver.read_leases import ReadLeases
 from curve_storage.block.client import read_index
 from curve_storage.block.client.nearest_reads import NearestReads
 from curve_storage.block.client.read_index import ReadIndex
 from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.mds.volumes import opening
+from curve_storage.wire.server import Request
+from curve_storage.wire.token import TokenClaims
 from tests.simulation.mutations.registry import CLUSTERS, NEAREST_READS, mutation
 
 
@@ -104,3 +108,57 @@ def every_reader_has_a_lease(patch: pytest.MonkeyPatch) -> None:
 @mutation("A follower learns of a commit only from the next heartbeat", NEAREST_READS, "read after write")
 def commits_are_not_announced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftHost, "announce_commit", lambda *_: None)
+
+
+@mutation("A read index lacks entries that the leader has yet to apply", NEAREST_READS, "index of a slow leader")
+def read_indexes_lack_unapplied_commits(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ReadHandlers, "may_read_now", lambda *_: True)
+
+
+@mutation("A client uses the late reply of a replica from which it no longer reads", NEAREST_READS, "former replica")
+def replies_of_former_replicas_count(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(NearestReads, "_is_replaced", lambda *_: False)
+
+
+@mutation("A follower serves a volume to the token of another one", NEAREST_READS, "tokens")
+def replica_reads_accept_any_token(patch: pytest.MonkeyPatch) -> None:
+    read = replica_read_handlers.ReplicaReadHandlers.read
+
+    def read_without_token(self: replica_read_handlers.ReplicaReadHandlers, request: Request) -> None:
+        request.identity = None
+        read(self, request)
+
+    patch.setattr(replica_read_handlers.ReplicaReadHandlers, "read", read_without_token)
+
+
+@mutation("A token that allows only reading gets a read lease", NEAREST_READS, "tokens")
+def read_only_tokens_get_leases(patch: pytest.MonkeyPatch) -> None:
+    check = TokenClaims.check
+    patch.setattr(TokenClaims, "check", lambda self, kind, number, **_: check(self, kind, number, write=False))
+
+
+@mutation("A fenced client keeps getting read indexes and data", NEAREST_READS, "reads during a takeover")
+def fenced_clients_keep_reading(patch: pytest.MonkeyPatch) -> None:
+    for module in (read_handlers, replica_read_handlers):
+        patch.setattr(module, "check_epoch", lambda *_: None)
+
+
+@mutation("A client counts its read lease from the reply instead of the request", NEAREST_READS, "late lease")
+def volume_read_leases_begin_with_the_reply(patch: pytest.MonkeyPatch) -> None:
+    finish = ReadIndex.finish_renewal
+
+    def finish_from_now(self: ReadIndex, index: int, _requested_at: float, *, has_lease: bool) -> None:
+        finish(self, index, asyncio.get_running_loop().time(), has_lease=has_lease)
+
+    patch.setattr(ReadIndex, "finish_renewal", finish_from_now)
+
+
+@mutation("A writer without a machine ID relies on a read lease", NEAREST_READS, "no machine ID")
+def unnamed_writers_have_leases(patch: pytest.MonkeyPatch) -> None:
+    initialize = NearestReads.__init__
+
+    def initialize_with_lease(self: NearestReads, *arguments: Any) -> None:
+        initialize(self, *arguments)
+        self._wants_lease = not self._session.read_only
+
+    patch.setattr(NearestReads, "__init__", initialize_with_lease)

@@ -12,7 +12,7 @@ import pytest
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.consensus.host import append_batcher
-from curve_storage.consensus.host.append_batcher import MAX_DELAY_SECONDS
+from curve_storage.consensus.host.append_batcher import MAX_DELAY_SECONDS, MAX_HELD_BYTES, MAX_LONE_WRITE_BYTES
 from curve_storage.consensus.host.follower_choice import ACK_WAIT_SECONDS, PREFERENCE_SECONDS
 from curve_storage.units import BLOCK_SIZE
 from tests.simulation.cluster.administrator import Administrator, run_to_end
@@ -122,6 +122,21 @@ def test_last_writes_reach_the_third_disk_soon() -> None:
             await site.write_until_near_lags()
             await asyncio.sleep(MAX_DELAY_SECONDS + NORMAL_WRITE_SECONDS)
             assert site.lag_of(site.near) == 0
+
+    run(scenario)
+
+
+def test_follower_that_gets_batches_lags_by_a_limited_number_of_bytes() -> None:
+    async def scenario(site: FastSite) -> None:
+        size = MAX_LONE_WRITE_BYTES - BLOCK_SIZE
+        await asyncio.sleep(MAX_DELAY_SECONDS / 2)
+        lags = []
+        for _ in range(60):
+            await site.device.write(0, bytes(size))
+            lags.append(site.lag_of(site.near))
+        # One batch may be on its way to the disk while the next one is held. The first lags include smaller writes.
+        writes_per_batch = -(-MAX_HELD_BYTES // size)
+        assert writes_per_batch <= max(lags[10:]) <= 3 * writes_per_batch
 
     run(scenario)
 
@@ -263,6 +278,7 @@ def test_write_that_one_follower_lacks_survives_power_loss_and_a_lost_disk(survi
 CHECKS: dict[str, Callable[[], None]] = {
     "batches": test_slower_follower_syncs_once_for_many_writes,
     "last writes": test_last_writes_reach_the_third_disk_soon,
+    "large batches": test_follower_that_gets_batches_lags_by_a_limited_number_of_bytes,
     "slow disk": partial(test_fault_of_the_preferred_follower_delays_one_write_briefly, "slow disk"),
     "compared again": test_followers_are_compared_again_after_a_second,
     "never late": test_followers_that_are_often_slow_but_never_late_hardly_slow_writes_down,

@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 from crc32c import crc32c
 
+from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
 from curve_storage.block.chunkserver.write_handlers import WriteHandlers
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.consensus.multiraft import engine
@@ -185,7 +186,11 @@ async def stolen_tickets(scenario: Scenario) -> None:
     for data in (GARBAGE[:BLOCK_SIZE], GARBAGE + bytes(BLOCK_SIZE)):
         await assert_refused(mount.send(part, data), "exactly the range")
     await assert_refused(mount.send(part, GARBAGE, 0, crc32c(GARBAGE) ^ 1), "checksum")
-    await mount.finish(upload)
+    receipt = await mount.send(part, upload.data[:DIRECT_SIZE])
+    thief = Mount(scenario, 1, 13)
+    await assert_refused(thief.commit(upload, receipt), "another mount's session")
+    await assert_refused(thief.commit(await thief.begin(), receipt), "not signed")
+    await mount.commit(upload, receipt)
 
     await assert_refused(Mount(scenario, 1, 13).store.begin_upload(upload.name, SIZE), "another mount's session")
     await assert_refused(Mount(scenario, 1, 11, "r").store.begin_upload(upload.name, SIZE), "")
@@ -335,6 +340,10 @@ async def abandoned_uploads(scenario: Scenario) -> None:
     assert (await mount.store.space()).free < before.free
     await asyncio.sleep(UPLOAD_SECONDS + 1)
     assert await mount.store.space() == before, "abandoned uploads still take space"
+    write = begun[0].write
+    for machine in scenario.world.chunkservers:
+        chunk = machine.server.copysets.by_group[write.group].chunks.get(write.chunk)
+        assert chunk is None or not chunk.written_mask & mask_of(write.offset, write.length), "their data remains"
 
     # The fallback does not wait for that.
     upload = await mount.begin()

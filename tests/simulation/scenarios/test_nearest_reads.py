@@ -9,6 +9,7 @@ from functools import partial
 from itertools import cycle
 from typing import Any
 
+import msgspec
 import pytest
 from crc32c import crc32c
 
@@ -19,14 +20,14 @@ from curve_storage.block.client.replica_speed import MAX_AVOID_SECONDS
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.errors import Fenced, NotLeader, Unavailable
+from curve_storage.errors import Fenced, NotLeader, PermissionDenied, Unavailable
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
-from curve_storage.wire.replica_reads import LEASE_EXPIRY_SECONDS, REPLICA_READ_PREFIX, STAMP
+from curve_storage.wire.replica_reads import LEASE_EXPIRY_SECONDS, REPLICA_READ_PREFIX, STAMP, ReadIndexRequest
 from curve_storage.wire.token import Keyring, TokenClaims
 from curve_storage.wire.write_tickets import CHECKSUMS, WriteTicket, sign_ticket
 from tests.simulation.cluster import simulation
@@ -207,6 +208,48 @@ async def test_leader_that_applies_last_does_not_hide_what_a_follower_has_return
 
 
 @on_site
+async def test_read_index_of_a_leader_that_applies_last_includes_what_a_follower_has_returned(site: Site) -> None:
+    predecessor = await site.open_predecessor()
+    at_near = await site.open(read_only=True)
+    site.cluster = site.connect(node=site.far.process.name)
+    at_far = await site.open()
+    await site.announce_commit(site.near)
+    await site.pause_applying(site.leader)
+    await site.pause_applying(site.near)
+    writing = asyncio.ensure_future(predecessor.write(0, block("b")))
+    await asyncio.sleep(0.3)
+    assert await read(at_far) == "b"
+    reading = asyncio.ensure_future(read(at_near, 0, LARGE))
+    await asyncio.sleep(0.1)
+    await site.pause_applying(site.leader, False)
+    assert await reading == "b"
+    await writing
+
+
+@on_site
+async def test_late_reply_of_a_replica_that_is_no_longer_the_nearest_is_not_used(site: Site) -> None:
+    predecessor = await site.open_predecessor()
+    device = await site.open()
+    route = device._calls.route(site.group)
+    channel = device._calls.channel(route.members[site.near.host.member_id])
+    begin = channel.begin
+    delayed: list[Callable[[], None]] = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(channel, "begin", lambda *request, **options: delayed.append(partial(begin, *request, **options)))
+        reading = asyncio.ensure_future(read(device))
+        await asyncio.sleep(0.01)
+    route.near = {site.far.host.member_id: route.near[site.near.host.member_id]}
+    await site.expect_near_read(device)
+    await site.pause_applying(site.far)
+    await predecessor.write(0, block("b"))
+    await site.announce_commit(site.near)
+    (send,) = delayed
+    send()
+    # Nobody has acknowledged the write to this client, so it may see either block, but never the older one last.
+    assert await reading <= await read(device)
+
+
+@on_site
 async def test_leader_that_applies_last_delays_only_the_reads_of_the_chunks_being_written(site: Site) -> None:
     writer = await site.admin.open("/v")
     at_leader = await site.admin.open("/v", read_only=True)
@@ -323,6 +366,36 @@ async def test_clone_with_a_forged_index_cannot_read_what_was_later_written_to_i
     assert await read_with_index_0() == {b"a"}
 
 
+@on_site
+async def test_replica_reads_and_read_leases_need_a_token_that_permits_them(site: Site) -> None:
+    await site.admin.create("/other", "o...")
+    other = await site.open("/other")
+    reader = await site.open(read_only=True)
+    writer = await site.open()
+    members = writer._calls.route(site.group).members
+    volume, epoch, generation = writer.volume_id, writer.epoch, writer.generation
+    near = site.near.host.member_id
+
+    async def is_permitted(client: BlockVolume, member_id: int, kind: MessageType, meta: bytes) -> bool:
+        try:
+            await client._calls.channel(members[member_id]).call(kind, meta, timeout=5)
+        except PermissionDenied:
+            return False
+        return True
+
+    _, chunk = writer._segments.get(0)[0]
+    prefix = REPLICA_READ_PREFIX.pack(0, site.near.server.copysets.by_group[site.group].stamp)
+    meta = prefix + VECTOR.pack(site.group, volume, epoch, generation, 0, 0) + EXTENT.pack(chunk, 0, 0, BLOCK_SIZE)
+    for client in (writer, reader, other):
+        assert await is_permitted(client, near, MessageType.REPLICA_READ, meta) == (client is not other)
+    # With a lease, a client could delay every takeover of the volume.
+    meta = msgspec.msgpack.encode(ReadIndexRequest(site.group, volume, epoch, generation, near, wants_lease=True))
+    for client in (writer, reader, other):
+        assert await is_permitted(client, site.leader.host.member_id, MessageType.READ_INDEX, meta) == (
+            client is writer
+        )
+
+
 async def expect_fenced_or(letter: str, device: BlockVolume) -> None:
     with suppress(Fenced):
         assert await read(device) == letter, "the fenced client has read outdated data"
@@ -333,6 +406,44 @@ async def test_fenced_client_reads_nothing_old_from_a_replica_that_has_missed_th
     device = await site.open()
     await site.pause_applying(site.near)
     await site.take_over_and_write("b")
+    await expect_fenced_or("b", device)
+
+
+@on_site
+async def test_client_that_keeps_reading_from_its_replica_is_fenced_by_a_takeover(site: Site) -> None:
+    device = await site.open()
+    takeover = asyncio.ensure_future(site.take_over_and_write("b"))
+    with suppress(Fenced):
+        while not takeover.done():
+            await read(device, 0, LARGE)
+            await asyncio.sleep(0.05)
+    await takeover
+    assert device.fenced
+
+
+@on_site
+async def test_read_index_whose_reply_arrives_after_a_takeover_gives_no_lease(site: Site) -> None:
+    device = await site.open()
+    # The client must not learn of the takeover from the MDS.
+    device._session._renewal.cancel()
+    await asyncio.sleep(LEASE_EXPIRY_SECONDS)
+    call = device._calls.call
+    may_arrive = asyncio.Event()
+
+    async def delay_read_index(kind: int, *arguments: Any, **options: Any) -> Any:
+        reply = await call(kind, *arguments, **options)
+        if kind == MessageType.READ_INDEX:
+            await may_arrive.wait()
+        return reply
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(device._calls, "call", delay_read_index)
+        # This read goes to the leader, and renews the read index in the background.
+        assert await read(device, BLOCK_SIZE) == "a"
+    await site.pause_applying(site.near)
+    await site.take_over_and_write("b")
+    may_arrive.set()
+    await asyncio.sleep(0.01)
     await expect_fenced_or("b", device)
 
 
@@ -608,6 +719,12 @@ CHECKS = {
     "late write": test_late_write_of_a_crashed_process_does_not_disappear_once_it_was_read,
     "new segment": test_segment_that_was_filled_during_the_lease_does_not_read_as_zeros,
     "slow leader": test_leader_that_applies_last_does_not_hide_what_a_follower_has_returned,
+    "index of a slow leader": test_read_index_of_a_leader_that_applies_last_includes_what_a_follower_has_returned,
+    "former replica": test_late_reply_of_a_replica_that_is_no_longer_the_nearest_is_not_used,
+    "tokens": test_replica_reads_and_read_leases_need_a_token_that_permits_them,
+    "reads during a takeover": test_client_that_keeps_reading_from_its_replica_is_fenced_by_a_takeover,
+    "late lease": test_read_index_whose_reply_arrives_after_a_takeover_gives_no_lease,
+    "no machine ID": test_writer_without_a_machine_id_relies_on_no_lease,
     "write in flight": partial(test_write_in_flight_does_not_disappear_once_another_client_has_read_it, False, True),
     "forged index": test_clone_with_a_forged_index_cannot_read_what_was_later_written_to_its_source,
     "repair": test_block_that_a_lagging_replica_repairs_does_not_go_back_in_time,
