@@ -17,6 +17,8 @@ MIN_MINOR: Final = 31
 
 ROOT_INODE: Final = 1
 MIN_READ_BUFFER: Final = 8192
+INVALID_UID: Final = 0xFFFF_FFFF
+"""With `Init.ALLOW_IDMAP`, the user and group ID of every request that does not create an inode."""
 
 
 class Opcode(IntEnum):
@@ -102,6 +104,7 @@ class Init(IntFlag):
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     NO_EXPORT_SUPPORT = 1 << 38
     HAS_RESEND = 1 << 39
+    ALLOW_IDMAP = 1 << 40
 
 
 class Open(IntFlag):

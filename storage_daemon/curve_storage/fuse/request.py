@@ -10,6 +10,7 @@ class Request:
         fuse_request_id: The kernel's ID for the request (`unique`). It stays the same when the request is resent after
             a crash. IDs imply no order.
         resent: Whether the kernel is resending a request that a previous process read.
+        uid: The process's user ID, or `abi.INVALID_UID` if the kernel omits it. The same applies to `gid`.
         flags: For reads and writes, the flags with which the file was opened, as in open(2).
         write_flags: For reads and writes, the FUSE flags of the request, such as `abi.WRITE_CACHE`.
     """

@@ -16,4 +16,5 @@ what it has cached, and invalidates that when the metaserver reports a change.
 - `refused_databases`: reports the databases that programs cannot open, because another mount has them open.
 - `summary`: the statistics that a mount reports to the volume host.
 - `privileges`: clears setuid, setgid and capabilities when a file changes.
+- `callers`: the credentials of the process that has made a request.
 """

@@ -94,7 +94,7 @@ class FilesystemOperations(Operations):
     init_flags = (handshake.DEFAULT_INIT_FLAGS & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP
-        | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
+        | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY | Init.ALLOW_IDMAP
     )  # fmt: skip
     # A handler starts without an asyncio task, which one that never waits does not need.
     run_eagerly = True
@@ -298,7 +298,7 @@ class FilesystemOperations(Operations):
         caching = self._cache.begin(request)
         if self.granted & _KILLPRIV:
             # With this flag, the kernel leaves it to the mount to clear the setuid and setgid bits.
-            await privileges.before_setattr(self._files, ino, valid, request.uid)
+            await privileges.before_setattr(self._files, ino, valid, request)
         now = self._files.now()
         atime = _time(atime_s, atime_ns) if valid & _ATIME else None
         mtime = _time(mtime_s, mtime_ns) if valid & _MTIME else None
@@ -397,8 +397,7 @@ class FilesystemOperations(Operations):
         clear = bool(mode & _CLEARING)
         keep_size = bool(mode & abi.Fallocate.KEEP_SIZE)
         preallocate = not mode & abi.Fallocate.PUNCH_HOLE
-        # Only root keeps the setuid and setgid bits.
-        await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
+        await privileges.before_fallocate(self._files, inode, request)
         command = Allocate(inode, offset, length, clear, keep_size, self._files.now(), preallocate)
         await self._files.flush_and_execute(request.fuse_request_id, command)
 

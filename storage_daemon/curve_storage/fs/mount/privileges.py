@@ -9,7 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.mount import callers
 from curve_storage.fuse.abi import SetAttr
+from curve_storage.fuse.request import Request
 
 _KILL_SUIDGID: Final = int(SetAttr.KILL_SUIDGID)
 _SIZE: Final = int(SetAttr.SIZE)
@@ -24,20 +26,29 @@ async def before_write(filesystem: Filesystem, ino: int, *, keeps_setid: bool) -
         await filesystem.drop_privileges(ino)
 
 
-async def before_setattr(filesystem: Filesystem, ino: int, valid: int, uid: int) -> None:
+async def before_fallocate(filesystem: Filesystem, ino: int, request: Request) -> None:
+    """Drop privileges as `before_write` does. Unlike for a write, the kernel does not say whether setuid may stay."""
+    with filesystem.using(ino) as file:
+        inode = await file.content.get_inode()
+        has_setid = inode.mode_without_setid != inode.mode
+        await before_write(filesystem, ino, keeps_setid=has_setid and callers.identify(request).keeps_setid)
+
+
+async def before_setattr(filesystem: Filesystem, ino: int, valid: int, request: Request) -> None:
     """Drop setuid, setgid and capabilities where a SETATTR request calls for it.
 
-    A request that sets nothing comes from chown(-1, -1), which anybody may call. It drops setuid and setgid only for
-    root and for the owner. Raises as `Filesystem`.
+    A request that sets nothing comes from chown(-1, -1), which anybody may call. It drops setuid and setgid only for a
+    caller who may change the mode. Raises as `Filesystem`.
 
-    `valid` has a bit for each attribute that the request changes, and `uid` is the caller.
+    `valid` has a bit for each attribute that the request changes.
     """
     requested = valid & _KILL_SUIDGID
     sets_nothing = not valid & ~_NO_CHANGE
     if requested or sets_nothing:
         with filesystem.using(ino) as file:
-            owner = (await file.content.refresh()).uid
-            if requested or uid in (0, owner):
+            inode = await file.content.refresh()
+            has_setid = inode.mode_without_setid != inode.mode
+            if requested or (has_setid and callers.identify(request).may_change_mode(inode.uid)):
                 await filesystem.drop_privileges(ino)
     if valid & _SIZE:
         await filesystem.drop_capabilities(ino)

@@ -11,6 +11,7 @@ from typing import Final
 
 from curve_storage.fs.client.cache.warmer import CacheWarmer
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.mount import callers
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.protocol.requests.attributes import SetXattr
 from curve_storage.fs.protocol.warmup import XATTR_PREFIX as WARMUP_PREFIX
@@ -55,10 +56,10 @@ class XattrOperations:
         if self._cache.has_no_xattrs(ino):
             return _xattr_reply(b"", body)
         listed = await self._files.get_xattr(ino, None) or b""
-        # Each name ends with a zero byte, and only root may see the namespace "trusted".
-        names = listed.split(b"\0")[:-1]
-        visible = [name + b"\0" for name in names if request.uid == 0 or not name.startswith(b"trusted.")]
-        return _xattr_reply(b"".join(visible), body)
+        # Each name ends with a zero byte.
+        public = b"".join([name + b"\0" for name in listed.split(b"\0")[:-1] if not name.startswith(b"trusted.")])
+        is_all_visible = public == listed or callers.identify(request).sees_trusted_attributes
+        return _xattr_reply(listed if is_all_visible else public, body)
 
     async def setxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         # The body has a header, an extension if that was negotiated, the name and the value.
