@@ -5,6 +5,7 @@ Instead, `mount_access` reports to the MDS which nodes may mount which file syst
 snapshots, backups and clones.
 
 Each node has one FUSE mount per file system (`node_mounts`). The `node` service bind-mounts directories from it into
-pods, and applies their fsGroup (`fs_group`). `volume_id`, `parameters` and `capabilities` perform no I/O, and `driver`
+pods, and applies their fsGroup (`fs_group`). `exclusive_volumes` and its program `exclusive_xattr` keep a second node
+from writing to a ReadWriteOnce volume. `volume_id`, `parameters` and `capabilities` perform no I/O, and `driver`
 assembles the services.
 """

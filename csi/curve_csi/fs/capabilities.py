@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
+from curve_csi.fs.parameters import MULTI_NODE
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import InvalidArgument
 
@@ -77,6 +78,21 @@ def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
     for reason in [unsupported_reason(each) for each in capabilities] or ["no volume capability given"]:
         if reason is not None:
             raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the PVC")
+
+
+def volume_attributes(capabilities: Iterable[csi.VolumeCapability]) -> dict[str, str]:
+    """Return the attributes of a new volume with these capabilities.
+
+    The kubelet passes on only the first access mode of a PersistentVolume. Without an attribute, a node would take one
+    with ReadWriteOnce and ReadWriteMany for ReadWriteOnce.
+    """
+    modes = {each.access_mode.mode for each in capabilities}
+    return {MULTI_NODE: "true"} if Mode.MULTI_NODE_MULTI_WRITER in modes and len(modes) > 1 else {}
+
+
+def allows_one_writing_node(capability: csi.VolumeCapability, attributes: Mapping[str, str]) -> bool:
+    """Return whether only one node at a time may mount a volume for writing."""
+    return capability.access_mode.mode != Mode.MULTI_NODE_MULTI_WRITER and attributes.get(MULTI_NODE) != "true"
 
 
 def restrictions(capability: csi.VolumeCapability, read_only: bool) -> frozenset[str]:

@@ -53,7 +53,10 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
                 size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
             if labels := claim_labels(request.parameters) | class_parameters.labels:
                 await self._backend.set_labels(volume, labels)
-        csi_volume = csi.Volume(volume_id=str(volume), capacity_bytes=size, content_source=content)
+        attributes = capabilities.volume_attributes(request.volume_capabilities)
+        csi_volume = csi.Volume(
+            volume_id=str(volume), capacity_bytes=size, content_source=content, volume_context=attributes
+        )
         return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:

@@ -30,8 +30,8 @@ def _controller(
 
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:
-    shared = NodeMounts(host, options.mounts)
-    # `sweep` periodically releases mounts that were left behind unused.
+    shared = NodeMounts(host, options.mounts, options.node)
+    # `sweep` periodically releases mounts and volumes that were left behind unused.
     return NodeService(shared, options.node), [shared.sweep]
 
 

@@ -24,6 +24,7 @@ from curve_csi.spec.health import Condition, attachment_condition, volume_health
 from curve_csi.spec.validation import refuse_unknown_attributes, require
 from curve_storage.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, Internal, NotFound, Unimplemented
 from curve_storage.system import mountinfo
+from curve_storage.system.mountinfo import Mount
 
 USAGE_TIMEOUT = 5.0
 _LOST = Condition(True, "The mount is lost: delete the pod so that it is recreated", csi.INACCESSIBLE)
@@ -90,16 +91,25 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             # The target is a bind of the node's current mount, so an earlier call has done all the work.
             if present is not None and present.device == mount.device:
                 return
-            source = await self._node_mounts.open_volume(mount, volume)
-            group = request.volume_capability.mount.volume_mount_group
-            if group and "ro" not in restrictions:
-                report_step(f"changing the group of the volume's files to {group}")
-                # A whole file system contains the volumes of other PVCs, so change only its root.
-                await run(fs_group.command(int(group), root_only=not volume.directory), source, deadline=None)
-            # An existing bind mount at the target belongs to an earlier, dead FUSE mount, so remove it.
-            await mounts.detach(target)
-            os.makedirs(target, exist_ok=True)
-            await self._node_mounts.bind(source, target, restrictions)
+            async with self._node_mounts.open_volume(mount, volume) as source:
+                if "ro" not in restrictions:
+                    await self._prepare_for_writing(volume, source, request, report_step)
+                # An existing bind mount at the target belongs to an earlier, dead FUSE mount, so remove it.
+                await mounts.detach(target)
+                os.makedirs(target, exist_ok=True)
+                await self._node_mounts.bind(str(source.target), target, restrictions)
+
+    async def _prepare_for_writing(
+        self, volume: VolumeId, source: Mount, request: csi.NodePublishVolumeRequest, report_step: Callable[[str], None]
+    ) -> None:
+        """Exclude other nodes if the access mode requires that, and only then apply the pod's fsGroup."""
+        if capabilities.allows_one_writing_node(request.volume_capability, request.volume_context):
+            report_step("acquiring exclusive access to the volume")
+            await self._node_mounts.exclusive.acquire(volume, source)
+        if group := request.volume_capability.mount.volume_mount_group:
+            report_step(f"changing the group of the volume's files to {group}")
+            # A whole file system contains the volumes of other PVCs, so change only its root.
+            await run(fs_group.command(int(group), root_only=not volume.directory), source.target, deadline=None)
 
     async def NodeUnpublishVolume(
         self, request: csi.NodeUnpublishVolumeRequest, context: Any

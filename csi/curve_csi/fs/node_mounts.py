@@ -21,6 +21,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from curve_csi.fs.capabilities import FIXED_OPTIONS
+from curve_csi.fs.exclusive_volumes import ExclusiveVolumes
 from curve_csi.fs.volume_id import VolumeId
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
@@ -56,12 +57,13 @@ class NodeMounts:
     `directory` must have the same path here and in the volume host, with bidirectional mount propagation.
     """
 
-    def __init__(self, volumehost: VolumeHostClient, directory: Path) -> None:
+    def __init__(self, volumehost: VolumeHostClient, directory: Path, node: str) -> None:
         self._host = volumehost
         self._directory = directory.resolve()
         self._directory.mkdir(parents=True, exist_ok=True)
         # The volumes below this directory are accessible to every user, so the directory itself must not be.
         self._directory.chmod(0o700)
+        self.exclusive = ExclusiveVolumes(node, self._directory, _MOUNT)
         # The number of open `using` contexts for each file system, one for each NodePublishVolume call in progress.
         self._publishing: Counter[str] = Counter()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -117,24 +119,32 @@ class NodeMounts:
             )
         return created
 
-    async def open_volume(self, mount: Mount, volume: VolumeId) -> str:
-        """Bind-mount a volume at a private path, and return that path. Call this inside `using`, which removes it.
+    @asynccontextmanager
+    async def open_volume(self, mount: Mount, volume: VolumeId) -> AsyncIterator[Mount]:
+        """Bind-mount a volume at a private path while the context is open, and yield that mount. Call it in `using`.
 
-        Pods can replace any directory on the volume's path with a symbolic link at any time. The returned path is
+        Pods can replace any directory on the volume's path with a symbolic link at any time. The private path is
         verified to be the volume and cannot be redirected, so use it for every access.
 
         Raises NotFound, Unavailable or another CurveError.
         """
         await self._require_directory(mount, volume)
         path = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
-        await run(["mount", "--bind"], mount.target / volume.directory, path, deadline=mounts.COMMAND_TIMEOUT)
-        if (bound := mounts.mount_at(path)) is None or not is_mount_of(bound, volume):
-            raise Unavailable(
-                "the volume's directory was replaced while it was being mounted",
-                where=str(volume),
-                todo="The operation is retried automatically",
-            )
-        return path
+        try:
+            await run(["mount", "--bind"], mount.target / volume.directory, path, deadline=mounts.COMMAND_TIMEOUT)
+            if (bound := mounts.mount_at(path)) is None or not is_mount_of(bound, volume):
+                raise Unavailable(
+                    "the volume's directory was replaced while it was being mounted",
+                    where=str(volume),
+                    todo="The operation is retried automatically",
+                )
+            yield bound
+        finally:
+            # The path keeps this node's exclusive access to the volume, so it must not wait for `release`, which other
+            # calls can postpone. That retries a failure.
+            with suppress(CurveError):
+                await mounts.detach(path)
+                mounts.remove_mount_point(path)
 
     async def _require_directory(self, mount: Mount, volume: VolumeId) -> None:
         """Raise NotFound unless every name on the volume's path is a directory, and not a symbolic link to one."""
@@ -150,7 +160,7 @@ class NodeMounts:
     async def bind(self, intermediate: str, target: str, restrictions: frozenset[str]) -> None:
         """Bind-mount a volume at a pod's `target`, with restrictions such as `ro`. Raises CurveError.
 
-        `intermediate` is the private path of the volume that `open_volume` has returned. The target must never expose
+        `intermediate` is the private path of the volume that `open_volume` provides. The target must never expose
         the volume without its restrictions, so they are applied first. A remount does not propagate to the kubelet's
         mount namespace, but a bind of the remounted path does.
         """
@@ -160,6 +170,11 @@ class NodeMounts:
         await run(["mount", "--bind"], intermediate, target, deadline=mounts.COMMAND_TIMEOUT)
 
     async def release(self, filesystem: str) -> None:
+        """Give up what no pod uses: this node's mount of a file system, or else its exclusive access to volumes."""
+        await self._unmount_unused(filesystem)
+        self.exclusive.release_unused()
+
+    async def _unmount_unused(self, filesystem: str) -> None:
         """Unmount this node's mount of a file system if no pod uses it, and remove leftover temporary bind mounts.
 
         If a NodePublishVolume call is in progress, do nothing, because it calls this again when it finishes. Failures
@@ -171,13 +186,11 @@ class NodeMounts:
         async with self._locks.setdefault(filesystem, asyncio.Lock()):
             try:
                 table = mountinfo.mounts()
-                mount = mountinfo.find_topmost(directory / _MOUNT, table)
-                used = mount is not None and any(each.device == mount.device for each in self.pod_mounts(table))
-                # The directory holds the FUSE mount and the `bind-*` paths of `open_volume`. The latter are always
-                # removed.
-                for name in sorted(os.listdir(directory)):
+                needed = self._needed_paths(directory, table)
+                # The FUSE mount goes first. If it stayed without its markers, nothing would release its volumes.
+                for name in sorted(os.listdir(directory), key=lambda name: name != _MOUNT):
                     # A NodePublishVolume call may have begun during an earlier await, so check again for each name.
-                    if not self._publishing[filesystem] and not (used and name == _MOUNT):
+                    if not self._publishing[filesystem] and directory / name not in needed:
                         await mounts.detach(str(directory / name))
                         mounts.remove_mount_point(str(directory / name))
                 mounts.remove_mount_point(str(directory))
@@ -187,6 +200,17 @@ class NodeMounts:
                 log.warning(
                     "failed to remove an unused mount; retrying later", filesystem=filesystem, reason=str(error)
                 )
+
+    def _needed_paths(self, directory: Path, table: list[Mount]) -> set[Path]:
+        """Return the mounts in a file system's private directory that must stay while no volume is being published.
+
+        These are the FUSE mount and the markers of its exclusive access, if a pod uses it. Otherwise the mount ends,
+        and its exclusive access with it. The directory can also have leftovers of `open_volume` and of dead mounts.
+        """
+        mount = mountinfo.find_topmost(directory / _MOUNT, table)
+        if mount is None or not any(each.device == mount.device for each in self.pod_mounts(table)):
+            return set()
+        return {each.target for each in [mount, *self.exclusive.markers(table)] if each.device == mount.device}
 
     async def sweep(self) -> None:
         """Periodically release the unused mounts that an earlier plugin process or a cancelled call left behind."""

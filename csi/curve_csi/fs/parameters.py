@@ -13,7 +13,9 @@ from curve_storage.model import snapshot_space
 
 KNOWN = ("filesystem", "maxFiles", "uid", "gid", "mode", snapshot_space.PARAMETER, "clusterID")
 """The supported keys. `clusterID` is checked elsewhere, and keys with RESERVED_PREFIX belong to the CSI sidecars."""
-ATTRIBUTES = ("clusterID",)
+MULTI_NODE = "multiNode"
+"""The attribute that is "true" for a volume which has ReadWriteMany among several access modes."""
+ATTRIBUTES = ("clusterID", MULTI_NODE)
 """The volumeAttributes that a PersistentVolume may have."""
 _IO_LIMITS = ("iops", "bandwidth")
 # The next number is (uid_t) -1, which chown(2) takes to mean "unchanged".

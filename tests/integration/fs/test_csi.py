@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -61,9 +61,10 @@ def completed(method: Any, request: Any) -> Any:
 class Driver:
     """The CSI driver process. It has its own mount namespace, as in a pod, so tests see only propagated mounts."""
 
-    def __init__(self, files: FsPlayground) -> None:
+    def __init__(self, files: FsPlayground, node_name: str = "node") -> None:
         self.files = files
-        self.folder = files.folder / "csi"
+        self.node_name = node_name
+        self.folder = files.folder / f"csi-{node_name}"
         self.socket = self.folder / "csi.sock"
         self.log = self.folder / "driver.log"
 
@@ -74,7 +75,8 @@ class Driver:
             self.process = subprocess.Popen(
                 [
                     "unshare", "--mount", "--propagation=unchanged", sys.executable, "-m", "curve_csi", "all",
-                    "--kind=fs", f"--endpoint=unix://{self.socket}", f"--client={layout.client_file}", "--node-id=node",
+                    "--kind=fs", f"--endpoint=unix://{self.socket}", f"--client={layout.client_file}",
+                    f"--node-id={self.node_name}",
                     f"--volumehost={layout.host_socket}", f"--mounts-dir={self.folder}/filesystems",
                 ],
                 stdout=log, stderr=subprocess.STDOUT,
@@ -158,12 +160,10 @@ class Driver:
         until(lambda: not self.served() and not self.filesystems()[FILESYSTEM].mounts)
 
 
-@pytest.fixture(scope="module")
-def driver(files: FsPlayground) -> Iterator[Driver]:
-    made = Driver(files)
+@contextmanager
+def running(made: Driver) -> Iterator[Driver]:
     (made.folder / "pods").mkdir(parents=True)
     subprocess.run(["mount", "--bind", "--make-shared", made.folder, made.folder], check=True)
-    files.on_cluster(lambda cluster: lifecycle.create(cluster, FILESYSTEM, store="", options={}))
     made.start()
     try:
         yield made
@@ -172,6 +172,13 @@ def driver(files: FsPlayground) -> Iterator[Driver]:
         print(made.log.read_text(errors="replace")[-6000:])
         subprocess.run(["umount", "--lazy", made.folder], check=True)
     until(lambda: not made.served())
+
+
+@pytest.fixture(scope="module")
+def driver(files: FsPlayground) -> Iterator[Driver]:
+    files.on_cluster(lambda cluster: lifecycle.create(cluster, FILESYSTEM, store="", options={}))
+    with running(Driver(files)) as made:
+        yield made
     files.on_cluster(lambda cluster: lifecycle.delete(cluster, FILESYSTEM, with_snapshots=True))
 
 
@@ -475,4 +482,158 @@ def test_publish_creates_new_mount_after_old_one_is_lost(driver: Driver, files: 
     files.kill("volumehost")
     files.heal()
     driver.unpublish(volume, kept)
+    driver.nothing_is_mounted()
+
+
+# ---- ReadWriteOnce
+
+ONE_NODE = capability(Mode.SINGLE_NODE_MULTI_WRITER)
+
+
+@pytest.fixture(scope="module")
+def second(driver: Driver) -> Iterator[Driver]:
+    """Run the driver of a second node, which has its own mount of the file system."""
+    with running(Driver(driver.files, "second")) as made:
+        yield made
+
+
+def publish_when_free(driver: Driver, volume: str, pod: str, how: csi.VolumeCapability = ONE_NODE) -> Path:
+    """Repeat NodePublishVolume while another node has the volume, as the kubelet does."""
+
+    def attempt() -> Path | None:
+        try:
+            return driver.publish(volume, pod, how)
+        except grpc.RpcError as error:
+            assert "in use on node" in error.details()
+            return None
+
+    # The limit is below the interval at which the driver repeats a failed release.
+    return until(attempt, 45)
+
+
+@pytest.mark.parametrize("mode", [Mode.SINGLE_NODE_MULTI_WRITER, Mode.SINGLE_NODE_SINGLE_WRITER])
+def test_second_node_waits_until_the_first_has_unmounted_and_flushed(driver: Driver, second: Driver, mode: int) -> None:
+    volume = driver.create(f"rolling-{mode}")
+    old = driver.publish(volume, "old", capability(mode))
+    # Both drivers see one mount table here, so with ReadWriteOncePod the second would take the pod for one of its own.
+    with refused(Code.FAILED_PRECONDITION, "in use on node node"):
+        second.publish(volume, "new", capability(Mode.SINGLE_NODE_MULTI_WRITER, volume_mount_group="2000"))
+    assert old.stat().st_gid == 0, "the waiting pod's fsGroup was applied"
+    # An open file keeps the mount alive after it has been detached, and its mount can still write.
+    with (old / "file").open("wb", buffering=0) as file:
+        driver.unpublish(volume, old)
+        with refused(Code.FAILED_PRECONDITION, "in use on node node"):
+            second.publish(volume, "new", capability(mode))
+        file.write(b"last")
+    new = publish_when_free(second, volume, "new", capability(mode))
+    assert (new / "file").read_bytes() == b"last"
+    second.unpublish(volume, new)
+    driver.nothing_is_mounted()
+
+
+def test_volume_is_released_with_its_last_writer_while_the_mount_stays(driver: Driver, second: Driver) -> None:
+    volume = driver.create("writers")
+    with second.published(driver.create("keeps-the-mount")):
+        with ThreadPoolExecutor(2) as pool:
+            first, last = pool.map(lambda pod: driver.publish(volume, pod, ONE_NODE), ("first", "last"))
+        reader = driver.publish(volume, "reader", ONE_NODE, readonly=True)
+        remote_reader = second.publish(volume, "reader", ONE_NODE, readonly=True)
+        assert not os.listxattr(last)
+        driver.unpublish(volume, first)
+        with refused(Code.FAILED_PRECONDITION, "in use on node node"):
+            second.publish(volume, "new", ONE_NODE)
+        (last / "file").write_text("of the old node")
+        driver.unpublish(volume, last)
+        new = publish_when_free(second, volume, "new")
+        assert (new / "file").read_text() == (reader / "file").read_text() == "of the old node"
+        with refused(Code.FAILED_PRECONDITION, "in use on node second"):
+            driver.publish(volume, "back", ONE_NODE)
+        second.unpublish(volume, new, remote_reader)
+        driver.unpublish(volume, reader)
+    driver.nothing_is_mounted()
+
+
+def test_pod_that_returns_to_its_node_during_the_release_keeps_other_nodes_out(driver: Driver, second: Driver) -> None:
+    volume = driver.create("returning")
+    with driver.published(driver.create("keeps-the-mount")):
+        pod = driver.publish(volume, "pod", ONE_NODE)
+        data_process = driver.served()[0].pid
+        os.kill(data_process, signal.SIGSTOP)
+        with ThreadPoolExecutor(1) as pool:
+            try:
+                driver.unpublish(volume, pod)
+                publishing = pool.submit(driver.publish, volume, "pod", ONE_NODE)
+            finally:
+                os.kill(data_process, signal.SIGCONT)
+            publishing.result()
+        with refused(Code.FAILED_PRECONDITION, "in use on node node"):
+            second.publish(volume, "new", ONE_NODE)
+        driver.unpublish(volume, pod)
+    driver.nothing_is_mounted()
+
+
+def test_exclusive_access_survives_restarts_of_the_plugin_and_the_data_process(
+    driver: Driver, second: Driver, files: FsPlayground
+) -> None:
+    volume = driver.create("restarts")
+    with driver.published(driver.create("keeps-the-mount")):
+        old = driver.publish(volume, "old", ONE_NODE)
+        driver.kill()
+        files.kill(driver.served()[0].pid)
+        driver.start()
+        (old / "file").write_text("kept")
+        with refused(Code.FAILED_PRECONDITION, "in use on node node"):
+            second.publish(volume, "new", ONE_NODE)
+        # This is the state after a crash between the unmount and the release.
+        driver.kill()
+        subprocess.run(["umount", old], check=True)
+        driver.start()
+        new = publish_when_free(second, volume, "new")
+        assert (new / "file").read_text() == "kept"
+        second.unpublish(volume, new)
+    driver.nothing_is_mounted()
+
+
+def test_fenced_node_loses_the_volume_and_cannot_write(driver: Driver, second: Driver, files: FsPlayground) -> None:
+    volume = driver.create("fenced")
+    old = driver.publish(volume, "old", ONE_NODE)
+    file = os.open(old / "file", os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+    try:
+        os.write(file, b"synced")
+        files.curve("fs", "release", FILESYSTEM, f"{driver.served()[0].id:016x}")
+        new = second.publish(volume, "new", ONE_NODE)
+        with pytest.raises(OSError):
+            os.pwrite(file, b"zombie", 0)
+    finally:
+        with suppress(OSError):
+            os.close(file)
+    assert (new / "file").read_text() == "synced"
+    driver.unpublish(volume, old)
+    second.unpublish(volume, new)
+    driver.nothing_is_mounted()
+
+
+def test_whole_file_system_can_be_exclusive(driver: Driver, second: Driver) -> None:
+    whole = f"/{FILESYSTEM}"
+    with driver.published(driver.create("keeps-the-mount")):
+        with driver.published(whole, ONE_NODE), refused(Code.FAILED_PRECONDITION, "in use on node node"):
+            second.publish(whole, "new", ONE_NODE)
+        second.unpublish(whole, publish_when_free(second, whole, "new"))
+    driver.nothing_is_mounted()
+
+
+def test_volume_that_is_also_read_write_many_is_not_exclusive(driver: Driver, second: Driver) -> None:
+    request = csi.CreateVolumeRequest(
+        name="both", volume_capabilities=[ONE_NODE, capability()], parameters={"filesystem": FILESYSTEM}
+    )
+    volume = driver.controller.CreateVolume(request, timeout=TIMEOUT).volume
+    targets = {each: each.folder / "pods" / "both" for each in (driver, second)}
+    for each, target in targets.items():
+        publication = csi.NodePublishVolumeRequest(
+            volume_id=volume.volume_id, target_path=str(target), volume_capability=ONE_NODE,
+            volume_context=volume.volume_context,
+        )  # fmt: skip
+        each.node.NodePublishVolume(publication, timeout=TIMEOUT)
+    for each, target in targets.items():
+        each.unpublish(volume.volume_id, target)
     driver.nothing_is_mounted()

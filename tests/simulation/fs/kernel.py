@@ -325,6 +325,9 @@ class Kernel:
         async with self.locked(node):
             await self._request(Opcode.SETXATTR, node, body)
 
+    async def remove_xattr(self, node: int, name: bytes) -> None:
+        await self._change(Opcode.REMOVEXATTR, node, name)
+
     async def truncate(self, node: int, size: int) -> None:
         async with self.locked(node):
             try:

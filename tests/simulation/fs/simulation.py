@@ -33,6 +33,7 @@ from tests.simulation.fs import store as files_store
 from tests.simulation.fs.coherence import CoherenceWorkload
 from tests.simulation.fs.coherence_races import CoherenceRaceWorkload
 from tests.simulation.fs.databases import DatabaseWorkload
+from tests.simulation.fs.exclusive_access import ExclusiveAccessWorkload
 from tests.simulation.fs.hostile import HostileClient
 from tests.simulation.fs.kernel import Kernel
 from tests.simulation.fs.ledger import everything, inconsistency
@@ -72,6 +73,7 @@ _WORKLOADS = {
     "coherence races": CoherenceRaceWorkload,
     "databases": DatabaseWorkload,
     "lock queues": LockQueueWorkload,
+    "exclusive access": ExclusiveAccessWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
     "recalled lease": RecalledLeaseWorkload,
@@ -572,9 +574,8 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
     - "snapshots": snapshots are taken, restored and deleted while the mounts write.
     - "stores": stores are added and drained, and unchanged files move to a cold store.
-    - "recalled lease", "stale lease", "stale read lease", "maintenance races", "coherence races": the scenario in the
-      module of that name
-      runs first.
+    - "recalled lease", "stale lease", "stale read lease", "maintenance races", "coherence races", "exclusive access":
+      the scenario in the module of that name runs first.
 
     With every fourth seed above FIXED_SEEDS, the file system is encrypted and its master key is rotated.
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from curve_storage.aio import eager
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import eviction
+from curve_storage.fs.client import exclusive_access as mount_access
 from curve_storage.fs.client import lock_delegations
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data import staging
@@ -23,7 +24,16 @@ from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease
 from curve_storage.fs.client.write_behind.lost_changes import LostChanges
 from curve_storage.fs.metadata import keys, partition, queries, sessions
-from curve_storage.fs.metadata.ops import attributes, content, leases, locks, preallocation, read_leases, slices
+from curve_storage.fs.metadata.ops import (
+    attributes,
+    content,
+    exclusive_access,
+    leases,
+    locks,
+    preallocation,
+    read_leases,
+    slices,
+)
 from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictError, Partition
 from curve_storage.fs.metaserver import lock_queues
 from curve_storage.fs.metaserver.kv_store import FrozenView
@@ -356,6 +366,22 @@ def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
 @mutation("The release of a mount does not end its session at the metaservers", FILES, "quotas")
 def released_mounts_are_not_evicted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(eviction, "EvictSession", lambda mount: EvictSession(mount + 1_000_000))
+
+
+@mutation("Exclusive access passes on while its holder is silent but not fenced", FILES, "exclusive access")
+def exclusive_access_expires(patch: pytest.MonkeyPatch) -> None:
+    original = exclusive_access.find_holder
+
+    def find_holder(state: Partition, ino: int) -> Any:
+        holder = original(state, ino)
+        return holder if holder is not None and holder.alive else None
+
+    patch.setattr(exclusive_access, "find_holder", find_holder)
+
+
+@mutation("A mount releases exclusive access before it has stored its writes", FILES, "exclusive access")
+def exclusive_access_is_released_without_a_flush(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(mount_access, "_flush_partition", _nothing)
 
 
 @mutation("A metaserver answers the queries of a released mount", FILES, "quotas")

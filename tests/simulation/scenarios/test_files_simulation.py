@@ -352,6 +352,10 @@ def test_lock_waiters_are_served_in_order_and_every_wait_ends(seed: int) -> None
     simulation.run(seed, 100, focus="lock queues")
 
 
+def test_exclusive_access_passes_on_only_after_the_writes_of_its_holder() -> None:
+    simulation.run(1, 0, focus="exclusive access")
+
+
 def test_recalled_lease_sends_the_rest_of_its_journal() -> None:
     simulation.run(2, focus="recalled lease")
 

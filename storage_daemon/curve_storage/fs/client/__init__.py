@@ -14,6 +14,7 @@ process continues. None of it is synced: a power failure loses what the applicat
 - `unlinked_files`: keeps files that are unlinked but open charged to their quota.
 - `lock_delegations`: grants the locks of a busy file without asking the metaservers.
 - `lock_waiters`: keeps the places of blocking lock requests in the queues of the metaservers.
+- `exclusive_access`: the access to a directory that only one mount has at a time, for ReadWriteOnce.
 - `background`: session renewal and periodic flushes.
 - `admission`, `write_budget`: whether a write may be staged, and whether it has to wait for space in the store.
 - `meta`: requests to the metaservers. `write_behind`: write leases and journals. `read_cache`: read leases.

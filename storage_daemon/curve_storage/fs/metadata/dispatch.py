@@ -17,6 +17,7 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import (
     compaction,
     content,
+    exclusive_access,
     gc,
     journal_replay,
     journaled,
@@ -46,6 +47,7 @@ from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks
 from curve_storage.fs.protocol.requests.directories import CreateInode, EntryReply, Link, Remove, Rename
+from curve_storage.fs.protocol.requests.exclusive_access import AcquireExclusiveAccess, ReleaseExclusiveAccess
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage, OpenUnlinked
 from curve_storage.fs.protocol.requests.leases import (
     AcquireLease,
@@ -250,6 +252,10 @@ def _run_mount_command(
         case RefuseGrowth():
             # The leader proposes this in place of a command for which a metaserver's disk has no room.
             fail(errno.ENOSPC)
+        case AcquireExclusiveAccess():
+            return exclusive_access.acquire(partition, command, session_id)
+        case ReleaseExclusiveAccess():
+            return exclusive_access.release(partition, command.ino, session_id)
         case RenewSession():
             return _renew_session(partition, session, session_id, command)
         case OpenUnlinked():
@@ -290,7 +296,7 @@ def _retain_if_unlinked(partition: Partition, session_id: int, ino: int) -> None
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
-    """Mark a session as permanently ended, and release its quota reservations and write leases."""
+    """Mark a session as permanently ended, and release its quota reservations, write leases and exclusive access."""
     session.ended = True
     session.replies = {}
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))

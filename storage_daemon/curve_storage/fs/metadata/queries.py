@@ -20,6 +20,7 @@ from curve_storage.fs.metadata.ops import (
     attributes,
     compaction,
     directories,
+    exclusive_access,
     garbage_slices,
     gc,
     locks,
@@ -66,6 +67,7 @@ from curve_storage.fs.protocol.requests.directories import (
     Lookup,
     UnlinkReply,
 )
+from curve_storage.fs.protocol.requests.exclusive_access import ExclusiveHolderReply, GetExclusiveHolder
 from curve_storage.fs.protocol.requests.gc import (
     DeletionBacklogReply,
     FindUnlinked,
@@ -236,6 +238,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             return trash.list_page(partition, query)
         case ListSessions():
             return _list_sessions(partition)
+        case GetExclusiveHolder():
+            return ExclusiveHolderReply(holder=exclusive_access.find_holder(partition, query.ino))
         case GetStores():
             return StoresReply(stores=stores.load(partition))
         case ListUnchangedFiles():

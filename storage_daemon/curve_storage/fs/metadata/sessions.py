@@ -179,11 +179,15 @@ class OpenSession(msgspec.Struct, array_like=True):
         reported_until: The time of the report before that. A report takes time, and may miss a file that is unlinked
             meanwhile. But the last one began after this time, so it has covered all files that were unlinked earlier.
         stores_version: The version of the store table that the session has acknowledged.
+        exclusive_directories: The directories to which the mount has exclusive access. See `ops.exclusive_access`.
+        node: The name of the mount's node, if it has acquired such access.
     """
 
     last_report: int
     reported_until: int
     stores_version: int = 0
+    exclusive_directories: list[int] = []
+    node: bytes = b""
 
 
 _decode_open: Final = msgspec.msgpack.Decoder(OpenSession).decode
@@ -211,23 +215,30 @@ def is_alive(partition: Partition, session_id: int) -> bool:
     return not session.ended and partition.state.clock - session.last_seen <= SESSION_TTL * 1000
 
 
+def load_open(partition: Partition, session_id: int) -> OpenSession | None:
+    """Return a session's entry in the list of open sessions, or None if it has not registered or has ended."""
+    found = partition.get(keys.key(keys.OPEN_SESSION, session_id))
+    return None if found is None else _decode_open(found)
+
+
+def store_open(partition: Partition, session_id: int, entry: OpenSession) -> None:
+    partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(entry))
+
+
 def register_mount(partition: Partition, session_id: int, renewal: RenewSession) -> None:
     """Add a mount to the list of open sessions, or update its entry."""
-    key = keys.key(keys.OPEN_SESSION, session_id)
     now = partition.state.clock
-    found = partition.get(key)
-    entry = OpenSession(now, now) if found is None else _decode_open(found)
+    entry = load_open(partition, session_id) or OpenSession(now, now)
     entry.stores_version = renewal.stores_version
     if renewal.open_files_reported:
         entry.reported_until = entry.last_report
         entry.last_report = now
-    partition.put(key, encode(entry))
+    store_open(partition, session_id, entry)
 
 
 def register_maintenance(partition: Partition, session_id: int, stores_version: int) -> None:
     """Add a maintenance session, which never has open files, to the list of open sessions."""
-    entry = OpenSession(MAX_INT64, MAX_INT64, stores_version)
-    partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(entry))
+    store_open(partition, session_id, OpenSession(MAX_INT64, MAX_INT64, stores_version))
 
 
 def is_open(partition: Partition, session_id: int) -> bool:

@@ -1,6 +1,7 @@
 """Answer the kernel's requests for extended attributes, which include access control lists (ACLs).
 
 Names that start with WARMUP_PREFIX are not stored. Reading one is how `curve` tells the mount to fill its disk cache.
+Neither is EXCLUSIVE_XATTR, through which the CSI driver acquires exclusive access to a directory.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ import errno
 import os
 from typing import Final
 
+from curve_storage.fs.client import exclusive_access
 from curve_storage.fs.client.cache.warmer import CacheWarmer
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.mount import callers
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.protocol.requests.attributes import SetXattr
+from curve_storage.fs.protocol.requests.exclusive_access import XATTR as EXCLUSIVE_XATTR
 from curve_storage.fs.protocol.warmup import XATTR_PREFIX as WARMUP_PREFIX
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
@@ -41,6 +44,8 @@ class XattrOperations:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
         if self._warmer is not None and name.startswith(WARMUP_PREFIX):
             return _xattr_reply(await self._warmer.serve(ino, name), body)
+        if name == EXCLUSIVE_XATTR:
+            return _xattr_reply(await exclusive_access.describe_holder(self._files, ino), body)
         if self._cache.has_no_xattrs(ino):
             return errno.ENODATA
         # The kernel caches an ACL, or its absence. Record that before the query too, so that an invalidation that
@@ -74,6 +79,9 @@ class XattrOperations:
         command = SetXattr(ino, _xattr_name(body, name_start), value, self._files.now(), flags, drop_setgid)
         if command.name.startswith(WARMUP_PREFIX):
             raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+        if command.name == EXCLUSIVE_XATTR:
+            await exclusive_access.acquire(self._files, ino, value)
+            return b""
         try:
             await self._files.change_inode(ino, command, request.fuse_request_id)
         finally:
@@ -82,7 +90,10 @@ class XattrOperations:
 
     async def removexattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         command = SetXattr(ino, _xattr_name(body, 0), None, self._files.now())
-        await self._files.change_inode(ino, command, request.fuse_request_id)
+        if command.name == EXCLUSIVE_XATTR:
+            await exclusive_access.release(self._files, ino)
+        else:
+            await self._files.change_inode(ino, command, request.fuse_request_id)
         return b""
 
 

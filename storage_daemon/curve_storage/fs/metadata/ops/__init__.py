@@ -9,6 +9,7 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `leases`, `journaled`, `journal_replay`: exclusive access by one mount, the commands that it may then apply locally,
   and their later replay on the metaservers.
 - `read_leases`: shared access, under which mounts cache what they have read.
+- `exclusive_access`: the one mount that may give a directory to pods for writing.
 - `gc`: garbage collection, which works through the queues `unlinked_inodes` and `garbage_slices`.
 - `trash`, `trash_entries`: removed files and quota directories that can still be restored.
 - `snapshot_catalog`, `snapshot_pages`, `restores`, `sharing`: snapshots, clones and the objects that they share.

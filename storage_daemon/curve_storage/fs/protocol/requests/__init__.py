@@ -17,6 +17,7 @@ The modules have the same subjects as those of `fs.metadata.ops`.
 - `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
 - `sessions`, `leases`, `read_leases`: the sessions of mounts, and their exclusive or shared access to inodes.
 - `invalidations`: the changes that a mount must remove from its kernel's cache. See `fs.metaserver.cache_holders`.
+- `exclusive_access`: the one mount that may give a directory to pods for writing.
 - `gc`, `trash`: removed files and unreferenced objects.
 - `snapshots`, `restores`: snapshots, and the quota directories that are built from them.
 - `partitions`, `referrals`: whole partitions, and the names that belong to another partition.

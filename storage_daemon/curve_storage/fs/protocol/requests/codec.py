@@ -15,6 +15,7 @@ from curve_storage.fs.protocol.requests import (
     attributes,
     compaction,
     directories,
+    exclusive_access,
     gc,
     invalidations,
     leases,
@@ -44,6 +45,7 @@ Command = (
     | read_leases.AcquireReadLease | read_leases.ReleaseReadLease | reservations.ReserveQuota
     | reservations.RecallReservations | sessions.RenewSession | sessions.EndSession | slices.Write | slices.Append
     | slices.Allocate | slices.SetWriteError | space.RequestSpace | space.RefuseGrowth
+    | exclusive_access.AcquireExclusiveAccess | exclusive_access.ReleaseExclusiveAccess
 )  # fmt: skip
 Query = (
     attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks
@@ -56,6 +58,7 @@ Query = (
     | invalidations.WatchInvalidations | restores.ListAbandonedRestores | snapshots.GetSnapshot
     | snapshots.ListSnapshots | snapshots.GetSnapshotPage | snapshots.GetSnapshotSpace | snapshots.ReadView
     | locks.WatchLocks
+    | exclusive_access.GetExclusiveHolder
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode
