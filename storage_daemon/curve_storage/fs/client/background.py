@@ -91,7 +91,7 @@ class BackgroundTasks:
             self._reported_objects[partition_ino] = oldest
 
     async def _evict_read_ahead(self) -> None:
-        self._filesystem.objects.downloads.evict_unwanted()
+        self._filesystem.objects.downloads.evict_idle()
 
     async def _flush_old(self) -> None:
         """Start to flush the files whose staged writes are older than FLUSH_DELAY."""

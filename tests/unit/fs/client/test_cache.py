@@ -23,8 +23,9 @@ from curve_storage.fs.client.cache.cache_directory import CacheLimits
 from curve_storage.fs.client.cache.cached_file import CacheOwner
 from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data import object_io
+from curve_storage.fs.client.data.sequences import ReadSequence
 from curve_storage.fs.protocol import warmup
-from curve_storage.fs.protocol.model import CHUNK_SIZE, OBJECT_SIZE, PIECE_SIZE, Inode
+from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE, Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.quotas import SetQuota
@@ -300,27 +301,27 @@ async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world:
     world.cache_size = 0
     writer = world.mount(1)
     reader = world.mount(2)
-    start = CHUNK_SIZE - 2 * OBJECT_SIZE
     for number in range(4):
-        await writer.write(bytes([number]) * OBJECT_SIZE, start + number * OBJECT_SIZE, os.O_DSYNC)
+        await writer.write(bytes([number]) * OBJECT_SIZE, number * OBJECT_SIZE, os.O_DSYNC)
     await reader.open()
     fetched = gets_of(reader)
-    for offset in (3 * OBJECT_SIZE, OBJECT_SIZE):
-        await reader.files.read(world.node, start + offset, PIECE_SIZE, 0)
+    for offset in (3 * OBJECT_SIZE, OBJECT_SIZE + MiB // 2):
+        await reader.files.read(world.node, offset, PIECE_SIZE, 0)
     assert [length for _, length in fetched] == [PIECE_SIZE, PIECE_SIZE]
+    fetched.clear()
     for offset in range(0, 4 * OBJECT_SIZE, MiB):
-        assert await reader.files.read(world.node, start + offset, MiB, 0) == bytes([offset // OBJECT_SIZE]) * MiB
+        assert await reader.files.read(world.node, offset, MiB, 0) == bytes([offset // OBJECT_SIZE]) * MiB
         if offset == OBJECT_SIZE:
-            # All four blocks are fetched, including those of other slices and of the next chunk.
-            await until(lambda: len(fetched) == 7)
-    assert len(fetched) == 7
+            # The rest of the file is fetched, including the objects of other slices.
+            await until(lambda: len(fetched) == 6)
+    assert sorted(length for _, length in fetched) == [MiB, MiB, 2 * MiB, *3 * [OBJECT_SIZE]]
 
 
 async def test_only_large_reads_share_the_memory_of_a_downloaded_object(world: Any) -> None:
     objects = world.mount(1).files.objects
     data = random.Random(3).randbytes(OBJECT_SIZE)
     file_slice = await objects.write(world.node, 0, OBJECT_SIZE, lambda offset, size: data[offset : offset + size])
-    objects.downloads.read_ahead(world.node, file_slice, 0, OBJECT_SIZE, evict_unread=True)
+    objects.downloads.read_ahead(world.node, file_slice, 0, OBJECT_SIZE, ReadSequence(0, 0), OBJECT_SIZE)
     first, second, small = [
         await objects.read(world.node, file_slice, start, end)
         for start, end in ((0, MiB), (MiB, 2 * MiB), (2 * MiB, 2 * MiB + PIECE_SIZE))

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.client import background
-from curve_storage.fs.client.data.read_ahead import READ_AHEAD_IDLE_SECONDS
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import PIECE_SIZE, ROOT_INO
 from curve_storage.fuse.request import Request
 from curve_storage.units import KiB, MiB
 from tests.unit.fs.client.test_cache import gets_of, until
@@ -24,13 +23,13 @@ def new_request(world: Any) -> Request:
 
 
 async def start_sequential_reader(world: Any) -> Any:
-    """Return a mount that has the file open and has read so far that it has downloaded the rest ahead."""
+    """Return a mount that has the file open and has read so far that it has downloaded more ahead."""
     await world.mount(1).write(bytes(MiB), flags=os.O_DSYNC)
     reader = world.mount(2)
     await reader.open(os.O_RDONLY)
     for offset in (0, STEP):
         await reader.files.read(world.node, offset, STEP, 0)
-    assert await asyncio.gather(*[each.task for each in reader.files.objects.downloads._blocks.values()])
+    assert await asyncio.gather(*[each.task for each in reader.files.objects.downloads._downloads])
     return reader
 
 
@@ -38,16 +37,17 @@ async def test_read_ahead_is_kept_while_the_reader_continues(world: Any) -> None
     reader = await start_sequential_reader(world)
     gets = gets_of(reader)
     for offset in range(2 * STEP, 6 * STEP, STEP):
-        reader.files.objects.downloads.evict_unwanted()
+        reader.files.objects.downloads.evict_idle()
         await reader.files.read(world.node, offset, STEP, 0)
-    assert not gets
+    # A read that had missed would have downloaded a single piece.
+    assert PIECE_SIZE not in [length for _, length in gets]
 
 
 async def test_slow_reader_downloads_only_what_it_reads(world: Any) -> None:
     reader = await start_sequential_reader(world)
     gets = gets_of(reader)
-    reader.files.objects.downloads.cancel(world.node)
-    reader.files.files[world.node].content._read_at -= READ_AHEAD_IDLE_SECONDS
+    for _ in range(2):
+        reader.files.objects.downloads.evict_idle()
     await reader.files.read(world.node, 2 * STEP, STEP, 0)
     assert 0 < sum(length for _, length in gets) < MiB / 4
 
@@ -60,7 +60,7 @@ async def test_read_ahead_is_freed_although_the_file_stays_open(
     reader = await start_sequential_reader(world)
     background.BackgroundTasks(reader.files).start(read_only=read_only)
     try:
-        await until(lambda: not reader.files.objects.downloads._blocks)
+        await until(lambda: not reader.files.objects.downloads._downloads)
         assert await reader.read() == bytes(MiB)
     finally:
         reader.files._tasks.cancel()

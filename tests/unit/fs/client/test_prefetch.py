@@ -23,7 +23,7 @@ async def test_small_files_are_prefetched_only_while_they_are_read(world: Any) -
         for each in slices:
             gets.clear()
             objects.downloads.prefetch(world.node, each)
-            await asyncio.gather(*[each.task for each in objects.downloads._blocks.values()])
+            await asyncio.gather(*[each.task for each in objects.downloads._downloads])
             count += len(gets)
             if read:
                 await objects.read(world.node, each, 0, size)

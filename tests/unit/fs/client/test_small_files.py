@@ -15,6 +15,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
 from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.data.sequences import ReadSequence
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.stores import StoreSet
 from curve_storage.fs.client.write_behind import small_files
@@ -116,11 +117,11 @@ async def test_prefetched_files_are_downloaded_once_and_within_the_memory_limit(
     await other.files.sync(work)
     files = [await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes]
     one.files.prefetch(files)
-    await asyncio.wait([each.task for each in one.files.objects.downloads._blocks.values()])
+    await asyncio.wait([each.task for each in one.files.objects.downloads._downloads])
     assert len(store.gets) == 128
     for number, node in enumerate(nodes):
         assert await one.get(node) == content(number, 20 * KiB)
-    assert len(store.gets) == len(nodes) and not one.files.objects.downloads._blocks
+    assert len(store.gets) == len(nodes) and not one.files.objects.downloads._downloads
 
 
 async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Process, other: Process) -> None:
@@ -129,10 +130,10 @@ async def test_unread_prefetched_files_give_way_to_a_sequential_reader(one: Proc
     nodes = [await other.put(work, b"%d" % number, content(number, 20 * KiB)) for number in range(128)]
     await other.files.sync(work)
     one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0)) for node in nodes])
-    await asyncio.wait([each.task for each in objects.downloads._blocks.values()])
+    await asyncio.wait([each.task for each in objects.downloads._downloads])
     large = await objects.write(1000, 0, 12 * MiB, lambda _, size: bytes(size))
-    objects.downloads.read_ahead(1000, large, 0, 12 * MiB, evict_unread=False)
-    assert sum(ino == 1000 for ino, _ in objects.downloads._blocks) == 3
+    objects.downloads.read_ahead(1000, large, 0, 12 * MiB, ReadSequence(0, 0), 12 * MiB)
+    assert sum(each.sequence is not None for each in objects.downloads._downloads) == 3
     objects.stop()
 
 
@@ -141,13 +142,13 @@ async def test_prefetch_skips_the_large_object_of_a_truncated_file(one: Process,
     await other.files.flush_and_execute(0, SetAttributes(node, 1, size=100))
     await other.files.sync(node)
     one.files.prefetch([await one.client.behind.query(node, GetSlices(node, 0))])
-    assert not one.files.objects.downloads._blocks
+    assert not one.files.objects.downloads._downloads
 
 
 async def test_read_survives_the_cancellation_of_the_read_ahead_that_it_awaits(one: Process) -> None:
     objects = one.files.objects
     stored = await objects.write(1000, 0, MiB, lambda _, size: b"x" * size)
-    objects.downloads.read_ahead(1000, stored, 0, MiB, evict_unread=True)
+    objects.downloads.read_ahead(1000, stored, 0, MiB, ReadSequence(0, 0), MiB)
     reading = asyncio.create_task(objects.read(1000, stored, 0, 3))
     await asyncio.sleep(0)
     objects.downloads.cancel(1000)

@@ -27,6 +27,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.fs.admin import dump_importer, lifecycle, paths, quotas, snapshot_list
+from curve_storage.fs.client.data.sequences import ReadSequence
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.metadata import keys
@@ -232,7 +233,7 @@ async def test_closing_a_file_does_not_cancel_a_read_of_its_clone(trees: Trees) 
     objects = trees.files.objects
     ((_, original),) = (await load_chunk(trees.metadata, source, 0)).slices
     ((_, borrowed),) = (await load_chunk(trees.metadata, clone, 0)).slices
-    objects.downloads.read_ahead(source, original, 0, BLOCK, evict_unread=False)
+    objects.downloads.read_ahead(source, original, 0, BLOCK, ReadSequence(0, 0), BLOCK)
     reading = asyncio.create_task(objects.read(clone, borrowed, 0, BLOCK))
     await asyncio.sleep(0)
     objects.downloads.cancel(source)

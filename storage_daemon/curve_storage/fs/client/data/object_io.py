@@ -34,7 +34,7 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
 from curve_storage.fs.client.cipher import MessageCipher
-from curve_storage.fs.client.data.read_ahead import ReadAheadCache
+from curve_storage.fs.client.data.read_ahead import Download, ReadAheadCache
 from curve_storage.fs.client.data.slice_ranges import read_directly, read_from_store
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.stores import StoreSet
@@ -113,7 +113,7 @@ class SliceStore:
 
     Attributes:
         healthy: Whether the most recent upload succeeded. Only then may close(2) leave an upload to the background.
-        downloads: The objects that have been requested in advance, which `read` uses.
+        downloads: The ranges that have been requested in advance, which `read` uses.
     """
 
     def __init__(self, stores: StoreSet, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
@@ -305,25 +305,38 @@ class SliceStore:
 
     async def read(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes | memoryview:
         """Return the bytes of a slice between two file offsets. Raises NotFound or Corruption."""
-        # From here on, offsets count from the start of the slice.
-        start, end = start - file_slice.offset, end - file_slice.offset
+        offset = file_slice.offset
+        if file_slice.is_hole:
+            return bytes(end - start)
         if file_slice.objects is None:
-            return self.read_inline(file_slice)[start:end] if file_slice.data else bytes(end - start)
+            return self.read_inline(file_slice)[start - offset : end - offset]
         parts = []
-        for block in range(start // OBJECT_SIZE, (end - 1) // OBJECT_SIZE + 1):
-            low, high = max(start, block * OBJECT_SIZE), min(end, (block + 1) * OBJECT_SIZE)
-            name = file_slice.objects.name(ino, block)
-            reads_to_end = high == min(file_slice.length, (block + 1) * OBJECT_SIZE)
-            download = self.downloads.use(ino, name, slice_length=file_slice.length, reads_to_end=reads_to_end)
-            if download is not None and not download.done():
-                await asyncio.wait([download])
-            # The download is cancelled when the file's last handle is closed, but a cache warm-up has no handle.
-            if download is None or download.cancelled():
-                parts.append(await self._get(ino, file_slice, low, high))
-                self.downloads.on_missed(high - low)
-            else:
-                parts.append(download.result()[low - block * OBJECT_SIZE : high - block * OBJECT_SIZE])
+        while start < end:
+            block = (start - offset) // OBJECT_SIZE
+            stop = min(end, offset + (block + 1) * OBJECT_SIZE)
+            download = self.downloads.find(ino, file_slice, start, stop)
+            data = None
+            if download is not None and download.start <= start:
+                stop = min(stop, download.end)
+                data = await self._read_downloaded(download, start, stop)
+            elif download is not None:
+                stop = download.start
+            if data is None:
+                data = await self._get(ino, file_slice, start - offset, stop - offset)
+                self.downloads.on_missed(stop - start)
+            parts.append(data)
+            start = stop
         return copy_if_small(parts[0]) if len(parts) == 1 else b"".join(parts)
+
+    async def _read_downloaded(self, download: Download, start: int, end: int) -> memoryview | None:
+        """Wait for a download, and return its bytes between two file offsets, or None if it was cancelled."""
+        self.downloads.on_used(download, end)
+        if not download.task.done():
+            await asyncio.wait([download.task])
+        # The download is cancelled when the file's last handle is closed, but a cache warm-up has no handle.
+        if download.task.cancelled():
+            return None
+        return download.task.result()[start - download.start : end - download.start]
 
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> memoryview:
         """Download and verify the bytes between two offsets of a slice, which must lie in one object."""

@@ -1,34 +1,48 @@
-"""Download objects into memory before an application reads them.
+"""Download ranges of objects into memory before an application reads them.
 
-A *slice* is a written range of a file. Its data is stored as objects of up to OBJECT_SIZE bytes, which are called its
-*blocks* and are numbered from 0. They are downloaded in advance in two cases, which share one memory limit:
+A *slice* is a written range of a file. Its data is stored as objects of up to OBJECT_SIZE bytes. It is downloaded in
+advance in two cases, which share one memory limit:
 
-- *Read-ahead* follows a sequential reader within one file.
+- *Read-ahead* follows a sequential reader within one file. See `sequences` for how far ahead it goes.
 - *Prefetching* loads small files that have not been opened yet.
 
-Prefetching guesses, so it has a *credit* in bytes, and stops by itself when its downloads go unused. For example,
-prefetching three files of 100 KiB costs 300 KiB. Reading two of them earns 2 * 150 KiB, which restores the credit.
+Both guess, so both slow down by themselves when their downloads go unused:
+
+- Read-ahead that is dropped unread becomes *debt*, which later reads pay off. While there is any, a reader that starts
+  at the beginning of a file is not expected to read all of it.
+- Prefetching has a *credit* in bytes. For example, prefetching three files of 100 KiB costs 300 KiB. Reading two of
+  them earns 2 * 150 KiB, which restores the credit.
+
+Readers do not evict each other's unread data. When the memory is full, a further reader downloads on demand.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
+from curve_storage.fs.client.data.sequences import ReadSequence
 from curve_storage.fs.protocol.model import OBJECT_SIZE, Slice
 from curve_storage.units import MiB
 
-Download = Callable[[int, Slice, int, int], Coroutine[Any, Any, memoryview]]
-"""Given an inode number, a slice and two offsets within one of the slice's blocks, returns the bytes between them."""
-_BlockKey = tuple[int, str]
-"""A file's inode number and an object name. Clones share objects, but closing one must not cancel another's read."""
-_MAX_READ_AHEAD_BYTES: Final = 8 * OBJECT_SIZE
-"""The memory limit, in bytes, for objects that are downloaded before an application reads them (read-ahead)."""
-_MIN_BLOCK_COST: Final = _MAX_READ_AHEAD_BYTES // 128
-"""The minimum bytes that an object counts towards _MAX_READ_AHEAD_BYTES. This limits concurrent downloads too."""
+FetchRange = Callable[[int, Slice, int, int], Coroutine[Any, Any, memoryview]]
+"""Given an inode number, a slice and two offsets within one of the slice's objects, returns the bytes between them."""
+_ObjectKey = tuple[int, int, str]
+"""A file's inode number, and the file offset and the name of one of its objects.
+
+Clones share objects, but closing one must not cancel another's read.
+"""
+MAX_READ_AHEAD_MEMORY: Final = 8 * OBJECT_SIZE
+"""The memory limit, in bytes, for data that is downloaded before an application reads it."""
+_MIN_DOWNLOAD_COST: Final = MAX_READ_AHEAD_MEMORY // 128
+"""The minimum bytes that a download counts towards MAX_READ_AHEAD_MEMORY. This limits concurrent downloads too."""
+_ABANDONED_AFTER_BYTES: Final = 2 * MAX_READ_AHEAD_MEMORY
+"""Once the mount has read this many bytes without continuing a sequence, its downloads may be evicted unread."""
+_DEBT_PAID_PER_BYTE: Final = 0.125
+"""The debt that each byte of a read pays off. In the long run, this is the share that wrong expectations can add."""
+_MAX_DEBT: Final = float(MAX_READ_AHEAD_MEMORY)
 READ_AHEAD_IDLE_SECONDS: Final = 30.0
 """Seconds for which a sequential reader can pause before its read-ahead may be freed from memory."""
 MAX_PREFETCH_CREDIT: Final = 12 * MiB
@@ -42,129 +56,196 @@ _CREDIT_PER_MISSED_BYTE: Final = 0.125
 """The credit that each byte of an on-demand download earns, so that prefetching can resume after it has stopped."""
 
 
-class _Block:
-    """A running or finished download of one block.
+def _key_of(ino: int, file_slice: Slice, offset: int) -> _ObjectKey:
+    """Return the key of the object in which a slice has the byte at a file offset."""
+    assert file_slice.objects is not None
+    index = (offset - file_slice.offset) // OBJECT_SIZE
+    return ino, file_slice.offset + index * OBJECT_SIZE, file_slice.objects.name(ino, index)
+
+
+class Download:
+    """A running or finished download of the bytes between the file offsets `start` and `end`, within one object.
 
     Attributes:
-        cost: The bytes that it counts towards _MAX_READ_AHEAD_BYTES.
-        is_consumed: Whether it has been read to its end.
-        is_wanted: Whether `read_ahead` has asked for it since the last call of `evict_unwanted`.
-        is_unread_prefetch: Whether `prefetch` has requested it and it has not been read yet.
+        sequence: The sequence of reads that it was started for, or None if it prefetches a small file.
+        cost: The bytes that it counts towards MAX_READ_AHEAD_MEMORY.
+        read_until: The offset up to which it has been read.
+        is_recent: Whether it was started or read since the last call of `evict_idle`.
     """
 
-    __slots__ = ("cost", "is_consumed", "is_unread_prefetch", "is_wanted", "task")
-
-    def __init__(self, task: asyncio.Task[memoryview], cost: int) -> None:
+    def __init__(
+        self, key: _ObjectKey, start: int, end: int, task: asyncio.Task[memoryview], sequence: ReadSequence | None
+    ) -> None:
+        self.key = key
+        self.start = start
+        self.end = end
         self.task = task
-        self.cost = cost
-        self.is_consumed = False
-        self.is_wanted = False
-        self.is_unread_prefetch = False
+        self.sequence = sequence
+        self.cost = max(_MIN_DOWNLOAD_COST, end - start)
+        self.read_until = start
+        self.is_recent = True
+
+    @property
+    def is_passed(self) -> bool:
+        """Whether it has been read to its end, or its sequence has skipped the rest and moved on."""
+        return self.read_until >= self.end or (self.sequence is not None and self.sequence.end > self.end + OBJECT_SIZE)
 
 
 class ReadAheadCache:
-    """The blocks that one data process has requested in advance."""
+    """The downloads that one data process has started in advance. All offsets are file offsets."""
 
-    def __init__(self, download: Download) -> None:
-        self._download = download
-        self._blocks: OrderedDict[_BlockKey, _Block] = OrderedDict()
-        """Least recently used first."""
+    def __init__(self, fetch: FetchRange) -> None:
+        self._fetch = fetch
+        self._downloads: list[Download] = []
+        """Oldest first."""
+        self._by_object: dict[_ObjectKey, list[Download]] = {}
+        self._memory = 0
         self._prefetch_credit = float(MAX_PREFETCH_CREDIT)
+        self._debt = 0.0
+        self._bytes_read = 0
+        """The total size of the mount's reads. It is the clock by which the activity of sequences is compared."""
+        self._bytes_read_at_eviction = 0
 
-    def use(self, ino: int, name: str, *, slice_length: int, reads_to_end: bool) -> asyncio.Task[memoryview] | None:
-        """Return the download of the object `name` if it was requested in advance, and record that it is being read."""
-        block = self._blocks.get((ino, name))
-        if block is None:
-            return None
-        self._blocks.move_to_end((ino, name))
-        if block.is_unread_prefetch:
-            block.is_unread_prefetch = False
-            self._prefetch_credit += _CREDIT_PER_USED_BYTE * slice_length
-        if reads_to_end:
-            block.is_consumed = True
-        return block.task
+    # ---- Reads
+
+    def on_read(self, sequence: ReadSequence, size: int) -> int:
+        """Record a read of `size` bytes that `sequence` includes, and return how many bytes to read ahead of it."""
+        self._bytes_read += size
+        self._debt = max(0.0, self._debt - _DEBT_PAID_PER_BYTE * size)
+        sequence.last_active = self._bytes_read
+        return sequence.window(expect_whole_file=not self._debt)
+
+    def find(self, ino: int, file_slice: Slice, start: int, end: int) -> Download | None:
+        """Return the download with the lowest offset that has any bytes of a range within one object of a slice."""
+        found: Download | None = None
+        downloads = self._by_object.get(_key_of(ino, file_slice, start))
+        if downloads is not None:
+            for download in downloads:
+                if download.start < end and start < download.end and (found is None or download.start < found.start):
+                    found = download
+        return found
+
+    def on_used(self, download: Download, until: int) -> None:
+        """Record that a download is being read up to the offset `until`."""
+        if download.sequence is None and download.read_until == download.start:
+            self._prefetch_credit += _CREDIT_PER_USED_BYTE * (download.end - download.start)
+        download.read_until = max(download.read_until, until)
+        download.is_recent = True
 
     def on_missed(self, length: int) -> None:
         """Record that `length` bytes had to be downloaded on demand."""
         self._prefetch_credit += _CREDIT_PER_MISSED_BYTE * length
+
+    # ---- Starting downloads
 
     def prefetch(self, ino: int, file_slice: Slice) -> None:
         """Start to download a slice of an unopened small file, unless too many such downloads went unused."""
         self._prefetch_credit = min(self._prefetch_credit, MAX_PREFETCH_CREDIT)
         if file_slice.objects is None or file_slice.length > self._prefetch_credit:
             return
-        key = (ino, file_slice.objects.name(ino, 0))
-        if key not in self._blocks:
-            self.read_ahead(ino, file_slice, file_slice.offset, file_slice.end, evict_unread=True)
-            if key in self._blocks:
-                self._blocks[key].is_unread_prefetch = True
-                self._prefetch_credit -= file_slice.length
+        is_started = _key_of(ino, file_slice, file_slice.offset) in self._by_object
+        if not is_started and self._start(ino, file_slice, file_slice.offset, file_slice.end, None):
+            self._prefetch_credit -= file_slice.length
 
-    def read_ahead(self, ino: int, file_slice: Slice, start: int, end: int, *, evict_unread: bool) -> None:
-        """Start to download the blocks that hold a slice's data between two file offsets.
+    def read_ahead(
+        self, ino: int, file_slice: Slice, start: int, end: int, sequence: ReadSequence, window: int
+    ) -> None:
+        """Start to download what is still missing of a slice's data between two offsets, as far as memory allows.
 
-        With `evict_unread`, the first block may evict the oldest ones that have not been read yet. If every block
-        could, concurrent sequential readers would keep evicting each other's blocks.
+        The range lies within the `window` bytes that follow the end of `sequence`.
         """
         if file_slice.objects is None:
             return
-        first = (start - file_slice.offset) // OBJECT_SIZE
-        last = (end - 1 - file_slice.offset) // OBJECT_SIZE
-        for number in range(first, last + 1):
-            key = (ino, file_slice.objects.name(ino, number))
-            if key not in self._blocks:
-                block_start = number * OBJECT_SIZE
-                cost = max(_MIN_BLOCK_COST, min(OBJECT_SIZE, file_slice.length - block_start))
-                if not self._make_room(cost, evict_unread=evict_unread and number == first):
-                    return
-                task = asyncio.ensure_future(self._download(ino, file_slice, block_start, block_start + OBJECT_SIZE))
-                task.add_done_callback(partial(self._drop_if_failed, key))
-                self._blocks[key] = _Block(task, cost)
-            self._blocks[key].is_wanted = True
+        while start < end:
+            index = (start - file_slice.offset) // OBJECT_SIZE
+            object_end = min(file_slice.offset + (index + 1) * OBJECT_SIZE, file_slice.end)
+            stop = min(end, object_end)
+            existing = self.find(ino, file_slice, start, stop)
+            if existing is not None:
+                if existing.start <= start:
+                    start = existing.end
+                    continue
+                stop = existing.start
+            # The window moves with every read. Waiting until it includes more of the object saves requests.
+            if stop == sequence.end + window and stop < object_end and stop - start < window // 2:
+                return
+            if not self._start(ino, file_slice, start, stop, sequence):
+                return
+            start = stop
 
-    def _make_room(self, cost: int, *, evict_unread: bool) -> bool:
-        """Evict downloaded blocks until `cost` more bytes fit into the memory limit, and return whether they do."""
-        while sum([block.cost for block in self._blocks.values()]) + cost > _MAX_READ_AHEAD_BYTES:
-            victim = self._choose_victim(cost, evict_unread=evict_unread)
-            if victim is None:
-                return False
-            del self._blocks[victim]
+    def _start(self, ino: int, file_slice: Slice, start: int, end: int, sequence: ReadSequence | None) -> bool:
+        """Start a download if it fits into the memory limit, and return whether it does."""
+        if not self._make_room(max(_MIN_DOWNLOAD_COST, end - start)):
+            return False
+        key = _key_of(ino, file_slice, start)
+        task = asyncio.ensure_future(self._fetch(ino, file_slice, start - file_slice.offset, end - file_slice.offset))
+        download = Download(key, start, end, task, sequence)
+        task.add_done_callback(partial(self._drop_if_failed, download))
+        self._downloads.append(download)
+        self._by_object.setdefault(key, []).append(download)
+        self._memory += download.cost
         return True
 
-    def _choose_victim(self, cost: int, *, evict_unread: bool) -> _BlockKey | None:
-        """Return the finished download that is to make room for a block of this cost, or None."""
-        finished = [(key, block) for key, block in self._blocks.items() if block.task.done()]
-        for key, block in finished:
-            if block.is_consumed:
-                return key
-        for key, block in finished:
-            # A small block may be a prefetched file that is never opened, so it must not keep a larger one out.
-            yields_to_larger = block.cost == _MIN_BLOCK_COST and cost > _MIN_BLOCK_COST
-            if evict_unread or yields_to_larger:
-                return key
+    # ---- Freeing memory
+
+    def _make_room(self, cost: int) -> bool:
+        """Evict finished downloads until `cost` more bytes fit into the memory limit, and return whether they do."""
+        while self._memory + cost > MAX_READ_AHEAD_MEMORY:
+            victim = self._choose_victim()
+            if victim is None:
+                return False
+            self._drop(victim)
+        return True
+
+    def _choose_victim(self) -> Download | None:
+        """Return the finished download that is least likely to be read, or None if readers are waiting for all."""
+        finished = [download for download in self._downloads if download.task.done()]
+        for download in finished:
+            if download.is_passed:
+                return download
+        for download in finished:
+            sequence = download.sequence
+            if sequence is None or self._bytes_read - sequence.last_active > _ABANDONED_AFTER_BYTES:
+                return download
         return None
 
-    def _drop_if_failed(self, key: _BlockKey, task: asyncio.Task[memoryview]) -> None:
+    def _drop(self, download: Download) -> None:
+        self._downloads.remove(download)
+        self._by_object[download.key].remove(download)
+        if not self._by_object[download.key]:
+            del self._by_object[download.key]
+        self._memory -= download.cost
+        if download.sequence is not None:
+            self._debt = min(_MAX_DEBT, self._debt + (download.end - download.read_until))
+            # Otherwise a slow reader would download its whole window again with each read.
+            if not download.is_passed:
+                download.sequence.restart()
+
+    def _drop_if_failed(self, download: Download, task: asyncio.Task[memoryview]) -> None:
         has_failed = task.cancelled() or task.exception() is not None
-        if has_failed and key in self._blocks and self._blocks[key].task is task:
-            del self._blocks[key]
+        if has_failed and download in self._downloads:
+            self._drop(download)
 
     def cancel(self, ino: int) -> None:
-        """Cancel and free the blocks of a file that has no readers left."""
-        for key in [(block_ino, name) for block_ino, name in self._blocks if block_ino == ino]:
-            self._blocks.pop(key).task.cancel()
+        """Cancel and free the downloads of a file that has no readers left."""
+        for download in [each for each in self._downloads if each.key[0] == ino]:
+            self._drop(download)
+            download.task.cancel()
 
-    def evict_unwanted(self) -> None:
-        """Free the downloaded blocks that `read_ahead` has not asked for since the previous call.
+    def evict_idle(self) -> None:
+        """Free the finished downloads that nobody has read or approached since the previous call.
 
-        A sequential reader asks for its blocks again with every read. This frees the others, such as the blocks of
-        slices that have been replaced, and of prefetched files that are never opened.
+        Examples are those of a reader that has stopped, and of prefetched files that are never opened.
         """
-        for key, block in list(self._blocks.items()):
-            if block.task.done() and not block.is_wanted:
-                del self._blocks[key]
-            block.is_wanted = False
+        for download in list(self._downloads):
+            sequence = download.sequence
+            is_continued = sequence is not None and sequence.last_active > self._bytes_read_at_eviction
+            is_awaited = is_continued and not download.is_passed
+            if download.task.done() and not (download.is_recent or is_awaited):
+                self._drop(download)
+            download.is_recent = False
+        self._bytes_read_at_eviction = self._bytes_read
 
     def stop(self) -> None:
-        for block in list(self._blocks.values()):
-            block.task.cancel()
+        for download in self._downloads:
+            download.task.cancel()

@@ -21,9 +21,9 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.client.data.object_io import SliceStore
-from curve_storage.fs.client.data.read_ahead import READ_AHEAD_IDLE_SECONDS
+from curve_storage.fs.client.data.sequences import FileSequences, ReadSequence
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
+from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, Inode, Slice
 from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fs.protocol.requests.slices import GetSlices, NextChunk, SlicesReply
 from curve_storage.fuse.ops import Buffer
@@ -33,8 +33,6 @@ _MAX_CACHED_CHUNKS: Final = 256
 _MAX_CONCURRENT_FETCHES: Final = 16
 """The maximum number of slices that one read fetches concurrently."""
 _OUTDATED_REPLY_PAUSE_SECONDS: Final = 0.05
-_MAX_READ_AHEAD_BYTES: Final = 4 * OBJECT_SIZE
-"""The read-ahead limit in bytes. Below it, the window is four times what has been read sequentially."""
 
 
 _Part = tuple[int, int, Slice]
@@ -110,10 +108,7 @@ class ContentReader:
         self._metadata = metadata
         self._objects = objects
         self._chunks: OrderedDict[int, _ChunkSlices] = OrderedDict()
-        self._next_offset = 0
-        """The offset at which a sequential reader would continue."""
-        self._sequential_bytes = 0
-        self._read_at = 0.0
+        self._sequences = FileSequences()
 
     def update_inode(self, inode: Inode | None) -> Inode:
         """Adopt `inode` if it is newer than the known one, and return the newest."""
@@ -145,11 +140,12 @@ class ContentReader:
 
     async def read(self, offset: int, size: int) -> Buffer:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
-        ahead = self._plan_read_ahead(offset, size)
+        sequence = self._sequences.add(offset, size)
+        window = self._objects.downloads.on_read(sequence, size)
         while True:
             before = await self.get_inode()
             try:
-                return await self._read(offset, min(offset + size, before.size), ahead)
+                return await self._read(offset, min(offset + size, before.size), sequence, window)
             # The cached slice may have been overwritten or compacted, and its object garbage collected since.
             except NotFound as error:
                 missing = error
@@ -162,30 +158,20 @@ class ContentReader:
                     todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
                 ) from missing
 
-    def _plan_read_ahead(self, offset: int, size: int) -> int:
-        """Record a read, and return how many bytes to read ahead of it."""
-        # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
-        is_near = abs(offset - self._next_offset) <= size
-        # Data that was read ahead is dropped after a long pause, so a slow reader would download it again every time.
-        now = self._metadata.clock.monotonic()
-        is_sequential = is_near and now - self._read_at < READ_AHEAD_IDLE_SECONDS
-        self._read_at = now
-        self._next_offset = offset + size
-        earlier_bytes = self._sequential_bytes if is_sequential else 0
-        self._sequential_bytes = earlier_bytes + size
-        # Read-ahead starts only with the second read of a sequence, so random reads cause none.
-        return min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if earlier_bytes else 0
+    async def _read_ahead(self, sequence: ReadSequence, window: int) -> None:
+        """Start to download the `window` bytes that follow a sequence of reads."""
+        upcoming = _join_by_slice(await self._parts(sequence.end, sequence.end + window))
+        for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
+            # Reads that have joined the sequence while the slices were loading download their own data.
+            self._objects.downloads.read_ahead(self.ino, file_slice, max(low, sequence.end), high, sequence, window)
 
-    async def _read(self, start: int, end: int, ahead: int) -> Buffer:
-        """Return the bytes between two file offsets, and start to download the `ahead` bytes that follow them."""
+    async def _read(self, start: int, end: int, sequence: ReadSequence, window: int) -> Buffer:
+        """Return the bytes between two file offsets, and start to read ahead of their sequence by `window` bytes."""
         if start >= end:
             return b""
         parts = await self._parts(start, end)
-        if ahead:
-            upcoming = _join_by_slice(await self._parts(start, end + ahead))
-            for low, high, file_slice in upcoming[:_MAX_CONCURRENT_FETCHES]:
-                # Only a slice that this read itself needs may displace data that others have not read yet.
-                self._objects.downloads.read_ahead(self.ino, file_slice, low, high, evict_unread=low < end)
+        if window:
+            await self._read_ahead(sequence, window)
         # The file may have been truncated while its slices were loading.
         end = max(start, min(end, self.known_inode().size))
         parts = [(low, min(high, end), file_slice) for low, high, file_slice in parts if low < end]
