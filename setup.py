@@ -42,14 +42,14 @@ HOT = {
     " segment_pool segment_reader shared_log writer",
     "fs.client": "admission filesystem handle_bits handles kernel_view lock_delegations locks open_file page_cache"
     " unlinked_files write_budget write_errors",
-    "fs.client.data": "extents read_ahead reader slice_ranges staging",
+    "fs.client.data": "extents read_ahead reader sequences slice_ranges staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",
     "fs.client.write_behind": "acquisition client entry_fetching lease lease_context lease_policy lease_table"
-    " leased_inodes lost_changes recovery removals small_files",
+    " leased_inodes lost_changes recovery small_files tree_walks",
     "fs.metadata": "keys partition promises queries",
-    "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled leases preallocation"
-    " slices zeroing",
+    "fs.metadata.ops": "attributes content directories file_charges journal_replay journaled lease_ahead leases"
+    " preallocation slices zeroing",
     "fs.mount": "cached_names directory_statistics fuse_ops invalidation_poller kernel_cache lock_ops metadata_replies"
     " pending_replies privileges readdir recent_listings replies xattr_ops",
     "fuse": "abi buffers dispatch old_kernels replies request session statistics",

@@ -25,7 +25,15 @@ from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.client.read_cache import cache as read_cache
 from curve_storage.fs.client.read_cache import lease as read_lease
 from curve_storage.fs.client.read_cache import policy as read_policy
-from curve_storage.fs.client.write_behind import acquisition, client, entry_fetching, lease, lease_policy, lease_table
+from curve_storage.fs.client.write_behind import (
+    acquisition,
+    client,
+    entry_fetching,
+    lease,
+    lease_policy,
+    lease_table,
+    tree_walks,
+)
 from curve_storage.fs.metadata.ops import read_leases
 from curve_storage.fs.metaserver import (
     daemon,  # noqa: F401  # Only modules that are already loaded get patched.
@@ -164,6 +172,12 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["prefetched listings"] += has_fetched
         return has_fetched
 
+    on_lease_reply = acquisition.LeaseAcquirer._on_reply
+
+    def counted_lease_reply(self: Any, context: Any, reply: Any, *more: Any) -> bool:
+        world.counts["inodes leased in advance"] += len(reply.ahead)
+        return on_lease_reply(self, context, reply, *more)
+
     store_locks = lock_delegations._Delegation.store
 
     def stored_locks(self: Any, held: Any) -> bool:
@@ -223,11 +237,13 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(direct_writer, "MIN_DIRECT_SIZE", BLOCK_SIZE)
         patch_servers(patch)
         patch_maintenance(patch, world)
-        _override(patch, world.lease_settings, acquisition, client, entry_fetching, lease, lease_policy, lease_table)
+        lease_modules = acquisition, client, entry_fetching, lease, lease_policy, lease_table, tree_walks
+        _override(patch, world.lease_settings, *lease_modules)
         _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, read_requests)
         _override(patch, world.delegation_settings, lock_delegations)
         patch.setattr(lock_delegations._Delegation, "store", stored_locks)
         patch.setattr(lock_delegations.LockDelegations, "_recall", recalled_locks)
+        patch.setattr(acquisition.LeaseAcquirer, "_on_reply", counted_lease_reply)
         patch.setattr(read_cache.ReadCache, "answer", answered)
         patch.setattr(read_cache.ReadCache, "_prefetch_listings", prefetched_listings)
         yield

@@ -48,6 +48,7 @@ from tests.simulation.fs.snapshots import SnapshotWorkload
 from tests.simulation.fs.space import orphaned_objects
 from tests.simulation.fs.stale_lease import StaleLeaseWorkload
 from tests.simulation.fs.stale_read_lease import StaleReadLeaseWorkload
+from tests.simulation.fs.tree_walks import TreeWalkWorkload
 from tests.simulation.fs.workers import WorkerMachine
 from tests.simulation.fs.workload import KEEP, RereadingWorkload, Workload
 from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
@@ -81,6 +82,7 @@ _WORKLOADS = {
     "stale read lease": StaleReadLeaseWorkload,
     "maintenance races": MaintenanceRaceWorkload,
     "snapshots": SnapshotWorkload,
+    "tree walks": TreeWalkWorkload,
 }
 _OF_NODES = ("takeover", "node lost", "node cut off")
 _CHANGES = frozenset(
@@ -574,6 +576,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
     - "snapshots": snapshots are taken, restored and deleted while the mounts write.
     - "stores": stores are added and drained, and unchanged files move to a cold store.
+    - "tree walks": the mounts also change and remove whole trees, and so lease inodes in advance.
     - "recalled lease", "stale lease", "stale read lease", "maintenance races", "coherence races", "exclusive access":
       the scenario in the module of that name runs first.
 

@@ -182,6 +182,24 @@ class Program:
                 await self._list(top)
                 await self._lookup(top, self._name(_FILES))
 
+    async def walk_trees(self) -> None:
+        """Keep changing the modes of whole trees, and sometimes remove a tree instead."""
+        while not self.world.calm:
+            await asyncio.sleep(self.rng.uniform(0.5, 2.0))
+            await self._walk(self._tops[self._some_home()], remove=self.rng.random() < 0.2)
+
+    async def _walk(self, directory: Seen, *, remove: bool) -> None:
+        entries = list((await self._list(directory)).items())
+        for name, seen in self.rng.choice((entries, entries[::-1])):
+            if seen.is_directory:
+                await self._walk(seen, remove=remove)
+            if remove:
+                call = self._named("remove", directory.tag, name, seen.is_directory)
+                await self.do(call, self.kernel.remove(directory.node, name, seen.is_directory))
+            elif self.load.names.model.kinds[seen.tag] != "link":
+                mode = 0o700 + self.rng.randrange(32)
+                await self.do(self._named("chmod", seen.tag, mode), self.kernel.chmod(seen, mode))
+
     async def rest(self) -> None:
         while self._beside:
             await self._beside.pop()

@@ -28,6 +28,7 @@ from curve_storage.fs.metadata.ops import (
     attributes,
     content,
     exclusive_access,
+    lease_ahead,
     leases,
     locks,
     preallocation,
@@ -43,6 +44,7 @@ from curve_storage.fs.mount.recent_listings import REUSE_SECONDS, RecentListings
 from curve_storage.fs.protocol.checksums import encode_checksums
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.base import REQUEST_HEADER, RequestHeader
+from curve_storage.fs.protocol.requests.leases import LeasedEntry
 from curve_storage.fs.protocol.requests.locks import ReturnLocks
 from curve_storage.fs.protocol.requests.sessions import EvictSession
 from curve_storage.fs.protocol.requests.slices import Write
@@ -304,6 +306,21 @@ def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
 @mutation("A rejected journal is discarded without an error", FILES, "stale lease")
 def rejected_journals_are_not_reported(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LostChanges, "record", lambda self, nodes: None)
+
+
+@mutation("A mount leases an inode in advance although another mount has leased it", FILES, "tree walks")
+def leased_inodes_are_taken_in_advance(patch: pytest.MonkeyPatch) -> None:
+    original = lease_ahead._NeighborSearch._is_available
+
+    def is_available(self: Any, inode: Any) -> bool:
+        return original(self, inode if inode.lease == self._lease else replace(inode, lease=0))
+
+    patch.setattr(lease_ahead._NeighborSearch, "_is_available", is_available)
+
+
+@mutation("An inode that is leased in advance arrives without its extended attributes", FILES, "tree walks")
+def xattrs_are_not_leased_in_advance(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lease_ahead, "LeasedEntry", lambda *fields: replace(LeasedEntry(*fields), xattrs={}))
 
 
 # --- read leases ------------------------------------------------------------------------------------------------------

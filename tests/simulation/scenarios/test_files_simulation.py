@@ -360,6 +360,12 @@ def test_recalled_lease_sends_the_rest_of_its_journal() -> None:
     simulation.run(2, focus="recalled lease")
 
 
+@pytest.mark.timeout(900)
+def test_walks_that_lease_inodes_in_advance_are_linearizable_under_faults() -> None:
+    counts = sum((simulation.run(seed, focus="tree walks").world.counts for seed in (1, 2)), Counter())
+    assert 0 < counts["leased for changes of attributes"] < counts["inodes leased in advance"], counts
+
+
 def test_mount_that_is_cut_off_does_not_answer_from_an_expired_read_lease() -> None:
     simulation.run(1, focus="stale read lease")
 

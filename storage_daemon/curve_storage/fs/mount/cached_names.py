@@ -19,9 +19,12 @@ from typing import Final
 from curve_storage.aio.tasks import ignore_exception
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS
+from curve_storage.fs.protocol.requests.leases import EntryName
 
 UNCACHED_NAMES_SECONDS: Final = 30.0
 """Seconds for which names are not cached where the mount has had to wait for their timeout."""
+_MAX_UNCACHED_NAMES: Final = 256
+"""The number of names that are remembered for `find` although the kernel may not cache them."""
 _ALL_DIRECTORIES: Final = 0
 _NEVER: Final = float("-inf")
 
@@ -53,6 +56,8 @@ class CachedNames:
         """The records, oldest first."""
         self._names_of: dict[int, set[NameKey]] = {}
         """For each inode, its keys in `_names`."""
+        self._last_uncached: OrderedDict[int, NameKey] = OrderedDict()
+        """The names that were most recently sent without a timeout, by inode."""
         self._uncached_until: dict[int, float] = {}
         """For each directory, until when its names are not cached."""
 
@@ -72,11 +77,29 @@ class CachedNames:
         while next(iter(self._names.values())).until < now:
             self.forget(next(iter(self._names)))
 
+    def on_sent_uncached(self, key: NameKey, ino: int) -> None:
+        """Record a name that the kernel may not cache. It then looks the name up just before each use of the inode."""
+        self._last_uncached[ino] = key
+        self._last_uncached.move_to_end(ino)
+        if len(self._last_uncached) > _MAX_UNCACHED_NAMES:
+            self._last_uncached.popitem(last=False)
+
     def extend(self, ino: int, until: float) -> None:
         """Record that the kernel may use all names of an inode until a later time."""
         for key in self._names_of.get(ino, ()):
             self._names[key].until = until
             self._names.move_to_end(key)
+
+    def find(self, ino: int) -> EntryName | None:
+        """Return a name of an inode that was recently sent to the kernel, or None. It may be outdated."""
+        names = self._names_of.get(ino)
+        if names is not None:
+            _, (parent, name) = max([(self._names[key].sent_at, key) for key in names])
+        elif ino in self._last_uncached:
+            parent, name = self._last_uncached[ino]
+        else:
+            return None
+        return EntryName(parent, name)
 
     def _add(self, key: NameKey, name: _CachedName) -> None:
         self.forget(key)

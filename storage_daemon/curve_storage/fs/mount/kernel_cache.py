@@ -196,13 +196,13 @@ class KernelCache:
     def cache_name(self, parent: int, name: bytes, ino: int, reply: KernelReply) -> float:
         """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
         now = self._now()
-        if not self.names.may_cache(parent, name, ino, now):
-            return 0.0
-        timeout = self._timeout(reply, now)
+        timeout = self._timeout(reply, now) if self.names.may_cache(parent, name, ino, now) else 0.0
         if timeout:
             # Invalidating a name may have to wait until its record ends, so that ends as early as is safe. The record
             # of attributes simply ends HOLD_SECONDS from now, because nothing waits for it.
             self.names.on_sent((parent, name), ino, now=now, until=reply.since + HOLD_SECONDS)
+        else:
+            self.names.on_sent_uncached((parent, name), ino)
         return timeout
 
     def on_renamed(self, source: NameKey, target: NameKey, *, exchange: bool) -> int:

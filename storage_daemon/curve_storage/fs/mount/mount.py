@@ -189,6 +189,7 @@ class FilesystemMount:
         # The recovery releases the leases of earlier processes, but the kernel may still cache replies that were given
         # under them. The mount must therefore be ready to receive invalidations before the recovery starts.
         kernel_cache = KernelCache(filesystem, inherited=self._grant.generation > 1)
+        self._metadata.use_names(kernel_cache.names.find)
         self._remote.watch_invalidations = InvalidationPoller(filesystem, kernel_cache, self._remote).watch
         await self._recover_first_partition()
         filesystem.start(cache.run())

@@ -20,26 +20,21 @@ from curve_storage.fs.client.write_behind.lease_policy import (
     MIN_CHANGES_PER_SECOND,
     LeasePolicy,
 )
-from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol.model import ROOT_INO, FileLock, Slice, SpaceUsage
-from curve_storage.fs.protocol.requests.attributes import GetInode, SetAttributes
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, META_OP, META_READ, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import decode_command, decode_query, decode_reply
 from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory, Lookup, Remove, Rename
 from curve_storage.fs.protocol.requests.leases import (
     LEASE_TTL,
-    MAX_LEASE_AHEAD,
     AcquireLease,
-    EntryRange,
-    LeaseAhead,
     ReleaseLeases,
 )
 from curve_storage.fs.protocol.requests.locks import SetLock
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, GetUsage
-from curve_storage.fs.protocol.requests.read_leases import READ_RANGE_BITS, AcquireReadLease, read_range_of
 from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.fs.protocol.requests.slices import Append, GetSlices
 from curve_storage.fuse import abi
@@ -245,133 +240,6 @@ async def test_locked_file_is_not_leased(mount: Mount) -> None:
     one.link.up.clear()
     with pytest.raises(BlockingIOError):
         await other.do(file, SetLock(file, FileLock(2, 1, 0, 9, True)))
-
-
-async def test_series_of_removals_leases_the_following_files_unless_they_are_locked(mount: Mount, world: Any) -> None:
-    one = await _mount_with_frozen_policy_clock(mount)
-    other = await mount(2)
-    work = await other.busy_in(b"a")
-    files = [await other.make(work, b"%d" % number) for number in range(40)]
-    await other.do(files[12], SetLock(files[12], FileLock(2, 1, 0, 9, True)))
-    await other.behind.release_leases()
-    # Listings show the newest entry first.
-    for number in range(39, 14, -1):
-        await one.do(work, Remove(work, b"%d" % number, False, 1))
-    (lease,) = one.behind._leases.all
-    assert [_stored_lease(world, file) == lease.id for file in files[11:14]] == [True, False, True]
-    await other.write(files[13], b"written")
-    assert (await one.behind.query(files[13], GetInode(files[13]))).inode.size == len(b"written")
-    assert len(await other.names(work)) == 15
-
-
-async def test_series_of_removals_leaves_files_of_a_late_journal_alone(mount: Mount, world: Any) -> None:
-    one = await mount(1)
-    late = await mount(2)
-    await late.behind.execute(ROOT_INO, RenewSession(limit=3_600_000))
-    work = await late.busy_in(b"a")
-    kept, *_ = [await late.make(work, b"%d" % number) for number in range(8)]
-    await late.behind.sync(work)
-    late.link.up.clear()
-    await late.write(kept, b"late")
-    world.wait(int(LEASE_TTL) + 1)
-    for number in range(7, 0, -1):
-        await one.do(work, Remove(work, b"%d" % number, False, 1))
-    late.link.up.set()
-    await late.behind.sync(kept)
-    assert (await one.behind.query(kept, GetInode(kept))).inode.size == len(b"late")
-
-
-async def _create_tree(client: Client, top: int, directories: int) -> list[int]:
-    """Create directories with three files each, and return the directories."""
-    created = [await client.make(top, b"%d" % number, DIRECTORY) for number in range(directories)]
-    for directory in created:
-        for name in (b"x", b"y", b"z"):
-            await client.make(directory, name)
-    return created
-
-
-async def _remove_contents(client: Client, directory: int) -> None:
-    for entry in (await client.behind.query(directory, ListDirectory(directory, 0, MAX_PAGE_ITEMS))).entries:
-        if entry.inode.is_directory:
-            await _remove_contents(client, entry.inode.ino)
-        await client.do(directory, Remove(directory, entry.name, entry.inode.is_directory, 1))
-
-
-async def _mount_with_frozen_policy_clock(mount: Mount) -> Client:
-    """Return a mount whose removals count as consecutive, however slowly the test runs."""
-    client = await mount(1)
-    now = client.behind.clock.monotonic()
-    client.behind.clock = SimpleNamespace(monotonic=lambda: now)
-    return client
-
-
-async def test_removing_a_tree_leases_many_directories_with_one_command(mount: Mount) -> None:
-    one = await _mount_with_frozen_policy_clock(mount)
-    other = await mount(2, take_leases=False)
-    top = await other.make(ROOT_INO, b"top", DIRECTORY)
-    await _create_tree(other, top, 100)
-    await _remove_contents(one, top)
-    assert sum(isinstance(command, AcquireLease) for _, command in one.link.commands) < 25
-    assert await one.names(top) == await other.names(top) == []
-
-
-async def test_removing_only_files_leases_no_subdirectory(mount: Mount, world: Any) -> None:
-    one = await _mount_with_frozen_policy_clock(mount)
-    other = await mount(2, take_leases=False)
-    top = await other.make(ROOT_INO, b"top", DIRECTORY)
-    (kept,) = await _create_tree(other, top, 1)
-    for number in range(20):
-        await other.make(top, b"file%d" % number)
-    await one.names(top)
-    for number in reversed(range(20)):
-        await one.do(top, Remove(top, b"file%d" % number, False, 1))
-    assert _stored_lease(world, top) and not _stored_lease(world, kept)
-
-
-async def test_removing_directories_in_the_root_leases_no_quota_directory(mount: Mount, world: Any) -> None:
-    one = await _mount_with_frozen_policy_clock(mount)
-    other = await mount(2, take_leases=False)
-    world.apply(RequestHeader(1, 1, 0), CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
-    claim = (await other.behind.query(ROOT_INO, Lookup(ROOT_INO, b"claim"))).inode.ino
-    for number in range(20):
-        await other.make(ROOT_INO, b"%d" % number, DIRECTORY)
-    await one.names(ROOT_INO)
-    for number in reversed(range(20)):
-        await one.do(ROOT_INO, Remove(ROOT_INO, b"%d" % number, True, 1))
-    assert _stored_lease(world, world.node) and not _stored_lease(world, claim)
-
-
-async def test_removing_a_tree_leases_no_neighboring_tree(mount: Mount, world: Any) -> None:
-    one = await _mount_with_frozen_policy_clock(mount)
-    other = await mount(2, take_leases=False)
-    neighbor, top = [await other.make(ROOT_INO, name, DIRECTORY) for name in (b"neighbor", b"top")]
-    await _create_tree(other, top, 5)
-    await _remove_contents(one, top)
-    await one.do(ROOT_INO, Remove(ROOT_INO, b"top", True, 1))
-    assert _stored_lease(world, ROOT_INO) and not _stored_lease(world, neighbor)
-
-
-def test_recall_stops_leasing_subdirectories_ahead_until_the_next_series() -> None:
-    predictor = RemovalPredictor()
-    for now in (0.0, 10.0):
-        predictor.on_listing(5, now)
-        for _ in range(3):
-            predictor.on_change(now, is_removal=True)
-            predictor.on_rmdir(5, 100)
-        assert predictor.predict(5, 101).ranges == [EntryRange(5, 101, recursive=True)]
-        predictor.on_recalled()
-        assert predictor.predict(5, 101).ranges == [EntryRange(5, 101)]
-
-
-async def test_leasing_ahead_does_not_wait_for_a_read_lease(mount: Mount) -> None:
-    one = await mount(1)
-    reader = await mount(2, take_leases=False)
-    top = await reader.make(ROOT_INO, b"top", DIRECTORY)
-    *_, last = [await reader.make(top, b"%d" % number) for number in range(1 << READ_RANGE_BITS)]
-    await reader.do(last, AcquireReadLease(0, 0, [read_range_of(last)]))
-    ahead = LeaseAhead([EntryRange(top, 0)], MAX_LEASE_AHEAD)
-    reply = await one.behind.remote.try_execute(top, AcquireLease(top, ahead=ahead))
-    assert {read_range_of(each.inode.ino) for each in reply.ahead} == {read_range_of(top)}
 
 
 @pytest.mark.parametrize("expires", [False, True])

@@ -1,6 +1,6 @@
 """Write-behind for metadata, which saves a Raft round trip per operation in workloads such as unpacking an archive.
 
-A mount that changes many names acquires a lease, which gives it exclusive access to the inodes involved. It applies
+A mount that changes many files acquires a lease, which gives it exclusive access to the inodes involved. It applies
 commands to an in-memory copy, appends them to a local journal and replies to the kernel immediately. The journal is
 sent to the metaserver in batches. Another mount that needs a leased inode recalls the lease and waits for the rest of
 the journal, so it never sees stale metadata. fsync also waits for the journal.
@@ -11,6 +11,6 @@ the journal, so it never sees stale metadata. fsync also waits for the journal.
 - `lease_table`: all leases of the mount. `acquisition`: acquires them. `entry_fetching`: fills in their directories.
 - `recovery`: sends the journals of an earlier data process. `lost_changes`: remembers journals that were rejected.
 - `lease_policy`: decides when a lease is worth acquiring.
-- `removals`: predicts which inodes a series of removals will need.
+- `tree_walks`: recognizes programs such as `rm -r` and `chown -R`, whose next inodes are leased in advance.
 - `small_files`: uploads the data of journaled small files in the background.
 """

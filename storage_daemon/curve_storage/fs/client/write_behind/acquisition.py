@@ -22,15 +22,16 @@ from curve_storage.fs.client.write_behind.lease import HeldLease
 from curve_storage.fs.client.write_behind.lease_context import LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
 from curve_storage.fs.client.write_behind.lease_table import LeaseTable
-from curve_storage.fs.client.write_behind.removals import RemovalPredictor
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
+from curve_storage.fs.client.write_behind.tree_walks import WalkDetector
 from curve_storage.fs.protocol.model import INO_BITS, DirEntry, partition_ino_of
-from curve_storage.fs.protocol.requests.base import (
-    encode,
-)
+from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
+from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, ReplyT, encode
+from curve_storage.fs.protocol.requests.directories import Remove
 from curve_storage.fs.protocol.requests.leases import (
     AcquireLease,
     AcquireReply,
+    EntryName,
     LeaseAhead,
 )
 
@@ -49,7 +50,7 @@ class LeaseAcquirer:
         is_enabled: Whether new leases may be acquired.
         uploader: Uploads journaled file data. Without it, only data that fits into the metadata is journaled.
         policy: Decides whether a lease is worth acquiring, from the recent changes and conflicts.
-        removals: Predicts which inodes a series of removals will need, so that they are leased together.
+        walks: Recognizes programs that change one file after another, so that their files are leased together.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class LeaseAcquirer:
         self.is_enabled = False
         self.uploader: SmallFileUploader | None = None
         self.policy = LeasePolicy()
-        self.removals = RemovalPredictor()
+        self.walks = WalkDetector()
         self._remote = remote
         self._clock = remote.clock
         self._leases = leases
@@ -82,25 +83,52 @@ class LeaseAcquirer:
 
     def _on_contention(self, directory: int) -> None:
         self.policy.on_contention(directory, self._clock.monotonic())
-        self.removals.on_recalled()
 
     def create_lease(self, context: LeaseContext, lease_id: int) -> HeldLease:
         journal = Journal(self._journal_directory / f"{context.partition}.{lease_id}")
         return HeldLease(lease_id, context, journal, self.uploader)
 
-    def on_namespace_change(self, *, is_removal: bool) -> None:
-        """Take note of a command that creates or removes a name."""
+    def on_change(self) -> None:
+        """Take note of a command for which a lease may be acquired."""
         if self.is_enabled:
-            now = self._clock.monotonic()
-            self.policy.on_change(now)
-            self.removals.on_change(now, is_removal=is_removal)
+            self.policy.on_change(self._clock.monotonic())
 
-    async def acquire_or_wait(self, ino: int, directory: int, ahead: LeaseAhead | None) -> bool:
+    def find_walked_entry(self, command: BaseCommand[ReplyT]) -> EntryName | None:
+        """Take note of a command, and return the entry that it changes if it is part of a walk through a tree."""
+        if not self.is_enabled:
+            return None
+        entry: EntryName | None = None
+        if isinstance(command, Remove):
+            entry = EntryName(command.parent, command.name)
+        elif isinstance(command, SetXattr) or (isinstance(command, SetAttributes) and command.size is None):
+            entry = self.walks.find_name(command.ino)
+        return entry if entry is not None and self.walks.on_change(entry, self._clock.monotonic()) else None
+
+    def on_executed(self, command: BaseCommand[ReplyT], reply: Reply) -> None:
+        """Take note of a command that has run, in case it shows that a walk includes subdirectories."""
+        if isinstance(command, Remove):
+            if command.directory:
+                self.walks.on_subdirectory_changed(command.parent, self._clock.monotonic())
+        elif isinstance(command, (SetAttributes, SetXattr)) and isinstance(reply, InodeReply):
+            inode = reply.inode
+            if inode is not None and inode.is_directory:
+                self.walks.on_subdirectory_changed(inode.parent, self._clock.monotonic())
+
+    def _plan_ahead(self, walked: EntryName | None) -> LeaseAhead | None:
+        """Return the entries to lease in advance. A lease that has ended no longer counts as a reason for any."""
+        if walked is None:
+            return None
+        copies = [lease.inodes for lease in self._leases.all if not lease.ending]
+        changed = sum([each.changed_count for each in copies])
+        unchanged = sum([len(each.unchanged) for each in copies])
+        return self.walks.predict(walked, self._clock.monotonic(), changed=changed, unchanged=unchanged)
+
+    async def acquire_or_wait(self, ino: int, directory: int, walked: EntryName | None) -> bool:
         """Lease an inode or, if another lease prevents that, wait for its end. Return False if neither was done.
 
         Args:
             directory: The directory in which the command works. A refusal makes the policy avoid it for a while.
-            ahead: Further directory entries whose inodes are to be leased with it.
+            walked: The result of `find_walked_entry`. The neighbors of that entry may be leased too.
         """
         is_worthwhile = all(self.policy.should_acquire(each, self._clock.monotonic()) for each in (ino, directory))
         # Until the client is settled, the kernel may resend requests of an earlier data process. Those must go to the
@@ -116,7 +144,7 @@ class LeaseAcquirer:
                 return False
             sent_at = self._clock.monotonic()
             # The mount numbers the files that it creates under a lease itself, from a pool that this request refills.
-            request = AcquireLease(ino, need_inos=context.ino_pool.is_low, ahead=ahead)
+            request = AcquireLease(ino, need_inos=context.ino_pool.is_low, ahead=self._plan_ahead(walked))
             reply = await self._remote.try_execute(ino, request)
             conflict = reply.leased
             if conflict is None:
@@ -142,8 +170,8 @@ class LeaseAcquirer:
         lease.on_granted(reply.grant, sent_at)
         lease.inodes.add(reply.inode, reply.xattrs, directory)
         for entry in reply.ahead:
-            lease.inodes.add(entry.inode, {}, entry.directory)
-            # The directory may have left the lease while the request was in flight.
+            lease.inodes.add(entry.inode, entry.xattrs, entry.directory)
+            # A change of attributes needs no lease on the directory. Without one, its entries must not be cached.
             if (parent := lease.inodes.by_ino.get(entry.directory)) is not None:
                 parent.cache_entry(entry.name, encode(DirEntry(entry.inode.ino, entry.position)))
         lease.fetched_names += len(reply.ahead)

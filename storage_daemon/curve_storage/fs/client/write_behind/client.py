@@ -17,7 +17,7 @@ request waits for another partition. `ino >> INO_BITS` is the number of an inode
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Final, cast
 
@@ -44,10 +44,9 @@ from curve_storage.fs.protocol.requests.base import (
 from curve_storage.fs.protocol.requests.codec import commands_where, decode_reply, queries_where
 from curve_storage.fs.protocol.requests.directories import (
     ListDirectory,
-    Remove,
 )
 from curve_storage.fs.protocol.requests.leases import (
-    LeaseAhead,
+    EntryName,
     ReleaseInode,
     ReplayJournal,
 )
@@ -61,7 +60,7 @@ _MAX_ACQUISITIONS_PER_COMMAND: Final = 3
 _JOURNALED: Final = commands_where(lambda traits: traits.under_lease is UnderLease.JOURNAL)
 """The commands that can be applied to a local copy and journaled."""
 _NAMESPACE_COMMANDS: Final = commands_where(lambda traits: traits.changes is Changes.NAMES)
-"""The commands that create or remove names. Only they acquire leases; the others use those that already exist."""
+"""The commands that create or remove names. They acquire leases. Changes of attributes do so only during a walk."""
 _LEASE_INDEPENDENT_COMMANDS: Final = commands_where(lambda traits: traits.under_lease is UnderLease.KEEP_LEASE)
 """The commands that may overtake the journals, because they do not depend on the state of an inode."""
 _LOCAL_QUERIES: Final = queries_where(lambda traits: traits.local_copy)
@@ -133,6 +132,13 @@ class WriteBehindClient(MetadataClient):
         self._recovery.find_journals(journal_directory)
         self._acquirer.is_enabled = take_leases
 
+    def use_names(self, find_name: Callable[[int], EntryName | None]) -> None:
+        """Set the function that returns the name by which applications have just reached an inode.
+
+        A command that changes attributes names only an inode. Without its directory, no neighbors can be leased.
+        """
+        self._acquirer.walks.find_name = find_name
+
     def start_recovery(self, ino: int) -> asyncio.Task[None]:
         """Start to send the journals that earlier data processes have left for a partition, and release their leases.
 
@@ -147,8 +153,6 @@ class WriteBehindClient(MetadataClient):
 
     async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         """Answer a query from the read cache, the local copy or the metaserver, including the unsent changes."""
-        if type(query) is ListDirectory:
-            self._acquirer.removals.on_listing(ino, self.clock.monotonic())
         if (cached_reply := self._query_read_cache(ino, query)) is not None:
             return check_errno(cached_reply, expected)
         if not self._is_recovered(ino):
@@ -235,13 +239,16 @@ class WriteBehindClient(MetadataClient):
             if self._recovery.replies and request_id in self._recovery.replies:
                 return decode_reply(command, self._recovery.replies[request_id])
             if (reply := await self._execute_under_lease(ino, command, request_id)) is not None:
+                self._acquirer.on_executed(command, reply)
                 return reply
         if kind not in _LEASE_INDEPENDENT_COMMANDS:
             await self._release_inode(ino)
         elif kind is RenewSession:
             # The session is renewed every few seconds, which serves as the timer for this cleanup.
             self._recovery.remove_journals_if_settled()
-        return await self.remote.execute(ino, command, request_id, expected=expected)
+        remote_reply = await self.remote.execute(ino, command, request_id, expected=expected)
+        self._acquirer.on_executed(command, remote_reply)
+        return remote_reply
 
     def can_journal_data(self, ino: int, length: int) -> bool:
         lease = self._leases.find(ino)
@@ -265,13 +272,17 @@ class WriteBehindClient(MetadataClient):
         of f, and remove it.
         """
         changes_namespace = type(command) in _NAMESPACE_COMMANDS
-        if changes_namespace:
-            self._acquirer.on_namespace_change(is_removal=type(command) is Remove)
-        limits = _RetryLimits(_MAX_ACQUISITIONS_PER_COMMAND if changes_namespace else 0)
+        walked = self._acquirer.find_walked_entry(command)
+        # Leasing a single file to change its attributes would cost more commands than it saves.
+        may_acquire = changes_namespace or walked is not None
+        if may_acquire:
+            self._acquirer.on_change()
+        limits = _RetryLimits(_MAX_ACQUISITIONS_PER_COMMAND if may_acquire else 0)
+        directory = ino if walked is None else walked.directory
         while True:
             lease = await self._leases.find_valid(ino)
             if lease is None:
-                if await self._lease_inode(ino, command, limits, directory=ino, directory_lease=None):
+                if await self._lease_inode(ino, directory, walked, limits):
                     continue
                 return None
 
@@ -285,7 +296,7 @@ class WriteBehindClient(MetadataClient):
                 if outcome.name is not None:
                     await self._fetch_entry(lease, outcome.ino, outcome.name)
                     continue
-                if await self._lease_inode(outcome.ino, command, limits, directory=ino, directory_lease=lease):
+                if await self._lease_inode(outcome.ino, directory, walked, limits):
                     continue
                 return None
 
@@ -303,39 +314,21 @@ class WriteBehindClient(MetadataClient):
         self, lease: HeldLease, ino: int, command: BaseCommand[ReplyT], request_id: int
     ) -> ReplyT | _Missing | None:
         """Return a command's reply, or what the local copy lacks for it, or None if the lease does not allow it."""
-        if isinstance(command, Remove) and command.directory:
-            # `removals` watches for a recursive deletion, in order to lease the next entries ahead of it.
-            self._acquirer.removals.on_rmdir(ino, lease.inodes.by_ino[ino].position_of(command.name))
         try:
             return lease.execute(ino, command, request_id)
         except NotCachedError as error:
             return _Missing(error.ino, error.name)
 
-    async def _lease_inode(
-        self,
-        ino: int,
-        command: BaseCommand[ReplyT],
-        limits: _RetryLimits,
-        *,
-        directory: int,
-        directory_lease: HeldLease | None,
-    ) -> bool:
+    async def _lease_inode(self, ino: int, directory: int, walked: EntryName | None, limits: _RetryLimits) -> bool:
         """Try to lease an inode for a command that works in `directory`. Return whether another round is worthwhile."""
         if not limits.acquisitions:
             return False
-        if not await self._acquirer.acquire_or_wait(ino, directory, self._predict_removals(directory_lease, command)):
+        if not await self._acquirer.acquire_or_wait(ino, directory, walked):
             return False
         # A mere wait for another lease does not count, because the command would wait at the metaserver too.
         if self._leases.find(ino) is not None:
             limits.acquisitions -= 1
         return True
-
-    def _predict_removals(self, lease: HeldLease | None, command: BaseCommand[ReplyT]) -> LeaseAhead | None:
-        """Return the entries that are likely to be removed after this command, if it is a removal."""
-        if not isinstance(command, Remove):
-            return None
-        position = 0 if lease is None else lease.inodes.by_ino[command.parent].position_of(command.name)
-        return self._acquirer.removals.predict(command.parent, position)
 
     async def _release_inode(self, ino: int) -> None:
         """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""

@@ -194,7 +194,8 @@ class HeldLease:
     @property
     def memory_estimate(self) -> int:
         """The estimated bytes of memory that the local copy uses."""
-        return self.journal.size + _BYTES_PER_INODE * len(self.inodes.by_ino) + _BYTES_PER_NAME * self.fetched_names
+        inode_bytes = _BYTES_PER_INODE * len(self.inodes.by_ino) + self.inodes.acquired_bytes
+        return self.journal.size + inode_bytes + _BYTES_PER_NAME * self.fetched_names
 
     # ---- Operations that require a valid lease
 

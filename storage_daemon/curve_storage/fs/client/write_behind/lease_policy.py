@@ -1,4 +1,4 @@
-"""Decide when a mount requests a lease: while it changes many names in directories that no other mount uses.
+"""Decide when a mount requests a lease: while it changes many files in directories that no other mount uses.
 
 A lease lets a mount change a directory locally, but any other mount that needs the directory must first *recall* the
 lease and wait. Two kinds of delay therefore follow a recall: a short *pause*, in which no directory is leased, and a
@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from typing import Final
 
 MIN_CHANGES_PER_SECOND: Final = 3
-"""The number of namespace changes within one second from which a lease is worthwhile."""
+"""The number of changes within one second from which a lease is worthwhile."""
 INITIAL_BACKOFF: Final = 0.5
 """Seconds without a lease on a directory after another mount has needed it once, for example to list it."""
 BACKOFF_FACTOR: Final = 4
@@ -34,7 +34,7 @@ class LeasePolicy:
         self._paused_until = float("-inf")
 
     def on_change(self, now: float) -> None:
-        """Record that this mount has created, removed or renamed something."""
+        """Record that this mount makes a change for which a lease could be useful."""
         self._changes.append(now)
 
     def should_acquire(self, directory: int, now: float) -> bool:

@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.base import encode
@@ -70,20 +69,23 @@ class LeasedInode:
         """Cache an entry from the metaserver, unless the name has been changed locally in the meantime."""
         self.entries.setdefault(name, entry)
 
-    def position_of(self, name: bytes) -> int:
-        """Return the position of an entry in listings of this directory, or 0 if the entry is not known."""
-        entry = self.entries.get(name)
-        return 0 if entry is None else decode_entry(entry).position
-
 
 class LeasedInodes:
     """The in-memory copy of the inodes of one write lease, which can be read like a metaserver's key-value store.
 
     Raises NotCachedError for anything that it lacks.
+
+    Attributes:
+        unchanged: The inodes that were acquired from the metaserver, and have not been changed since.
+        changed_count: The number of acquired inodes that have been changed. New inodes do not count.
+        acquired_bytes: The size of the link targets and extended attributes that came with the acquired inodes.
     """
 
     def __init__(self, prefix: bytes) -> None:
         self.by_ino: dict[int, LeasedInode] = {}
+        self.unchanged: set[int] = set()
+        self.changed_count = 0
+        self.acquired_bytes = 0
         self._prefix = prefix
 
     def add(self, inode: Inode, xattrs: Mapping[bytes, bytes], directory: int) -> None:
@@ -97,6 +99,8 @@ class LeasedInodes:
         start = self._prefix + keys.key(keys.XATTR, inode.ino)
         leased_inode.keys = {start + name: value for name, value in xattrs.items()}
         self.by_ino[inode.ino] = leased_inode
+        self.unchanged.add(inode.ino)
+        self.acquired_bytes += len(inode.target) + inode.xattr_bytes
 
     def get(self, key: bytes) -> bytes | None:
         kind = key[_KIND_OFFSET:_INO_OFFSET]
@@ -128,6 +132,10 @@ class LeasedInodes:
         """
         by_ino = self.by_ino
         for ino, inode in inodes.items():
+            # An inode that leaves the lease although it still has a name is only being released.
+            if ino in self.unchanged and (inode.lease or not inode.links):
+                self.unchanged.remove(ino)
+                self.changed_count += 1
             if not inode.lease:
                 del by_ino[ino]
             elif ino in by_ino:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from typing import Final
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import acl, content, file_charges
@@ -16,6 +17,12 @@ from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, MAX_XATTR_BYTES, MAX_XATTR_SIZE, XATTR_OVERHEAD, Inode
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import InodeReply
+from curve_storage.units import KiB
+
+_MAX_SMALL_XATTR_LIST_SIZE: Final = 256
+"""The most bytes of names that `read_small_xattrs` returns."""
+_MAX_SMALL_XATTR_VALUE_BYTES: Final = 16 * KiB
+"""The most bytes of values that `read_small_xattrs` returns."""
 
 
 def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
@@ -52,6 +59,14 @@ def get_xattr(partition: Partition, inode: Inode, name: bytes) -> bytes | None:
 def list_xattrs(partition: Partition, inode: Inode) -> list[bytes]:
     start = keys.key(keys.XATTR, inode.ino)
     return [key[len(start) :] for key, _ in partition.scan_prefix(start)] if inode.xattr_list_size else []
+
+
+def read_small_xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
+    """Return all extended attributes of an inode, or None if they are too large to be sent along with it."""
+    if inode.xattr_list_size > _MAX_SMALL_XATTR_LIST_SIZE:
+        return None
+    found = {name: get_xattr(partition, inode, name) or b"" for name in list_xattrs(partition, inode)}
+    return found if sum(map(len, found.values())) <= _MAX_SMALL_XATTR_VALUE_BYTES else None
 
 
 def set_xattr(partition: Partition, request: SetXattr) -> InodeReply:

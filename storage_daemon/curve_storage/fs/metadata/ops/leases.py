@@ -20,12 +20,11 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from curve_storage.fs.metadata import keys, promises, sessions
-from curve_storage.fs.metadata.ops import attributes, read_leases
+from curve_storage.fs.metadata import keys, promises
+from curve_storage.fs.metadata.ops import attributes, lease_ahead
 from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.sessions import MountSession
 from curve_storage.fs.metadata.state import InodeLease
-from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, Inode
 from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.leases import (
@@ -33,12 +32,9 @@ from curve_storage.fs.protocol.requests.leases import (
     MAX_UNSENT_ENTRIES,
     AcquireLease,
     AcquireReply,
-    LeaseAhead,
-    LeasedEntry,
     LeaseGrant,
 )
-from curve_storage.fs.protocol.requests.read_leases import read_range_of
-from curve_storage.units import KiB, MiB
+from curve_storage.units import MiB
 
 MAX_LEASES: Final = 256
 """The maximum number of live leases in one partition."""
@@ -46,10 +42,6 @@ _SHARE_BYTES: Final = 256 * MiB
 """The largest unused share of a byte quota that a lease is granted."""
 _SHARE_FILES: Final = 4 * MAX_UNSENT_ENTRIES
 """The largest unused share of a quota on the number of files that a lease is granted."""
-_MAX_XATTR_LIST_SIZE: Final = 256
-"""An inode whose list of extended attribute names has more bytes than this is not leased."""
-_MAX_XATTR_VALUE_BYTES: Final = 16 * KiB
-"""An inode whose extended attribute values have more bytes than this is not leased."""
 
 
 def acquire_lease(partition: Partition, session: MountSession, session_id: int, request: AcquireLease) -> AcquireReply:
@@ -71,7 +63,8 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
         inode = partition.inode(request.ino)
     except LeaseConflictError as occupied:
         fail(errno.EAGAIN if occupied.leased.session == session_id else errno.EBUSY)
-    xattrs = _read_xattrs(partition, inode)
+    # The holder needs a copy of all extended attributes, so an inode with large ones is not leased.
+    xattrs = attributes.read_small_xattrs(partition, inode)
     if xattrs is None or not _may_be_leased(partition, inode):
         return AcquireReply()
     inode.lease = _find_lease(partition, session_id, inode.quota_dir)
@@ -81,7 +74,7 @@ def acquire_lease(partition: Partition, session: MountSession, session_id: int, 
             return AcquireReply()
         inode.lease = _create_lease(partition, session, session_id, inode.quota_dir)
     partition.mark_changed(inode)
-    ahead = [] if request.ahead is None else _lease_ahead(partition, inode, request.ahead)
+    ahead = [] if request.ahead is None else lease_ahead.lease_neighbors(partition, inode, request.ahead)
     # `partition.inodes` has the inodes that this request has changed, which are those that it has leased. The holder
     # can rename them without asking, so other mounts must drop their cached names now. The root and quota directories
     # are exempt, because they cannot be renamed.
@@ -138,72 +131,6 @@ def _require_no_late_journal(partition: Partition, session: MountSession, sessio
             # A conflict with its own session makes the mount finish that journal, and then repeat the request. The
             # error reports only the session of the lease, so the quota directory does not matter.
             raise LeaseConflictError(lease_id, InodeLease(session_id, quota_dir=0))
-
-
-def _lease_ahead(partition: Partition, leased: Inode, request: LeaseAhead) -> list[LeasedEntry]:
-    """Add the files and directories in some ranges of entries to the lease of the inode `leased`, and return them.
-
-    The mount only expects to remove these inodes soon, so those that others use are skipped, as are those with extended
-    attributes. Skipped entries count towards the limit.
-    """
-    # An expired lease counts too while its journal is outstanding, because taking its inodes would lose that journal.
-    # `acquire_lease` does take such an inode from another mount, but only the one that the caller needs now.
-    in_use = set(partition.state.leases)
-    for session_id in sessions.list_open(partition):
-        in_use.update(sessions.load(partition, session_id).journals)
-    read_ranges = read_leases.leased_ranges(partition, leased.quota_dir)
-
-    def is_available(inode: Inode) -> bool:
-        return (
-            inode.quota_dir == leased.quota_dir
-            and inode.ino not in partition.inodes
-            and inode.lease not in in_use
-            and read_range_of(inode.ino) not in read_ranges
-            and not inode.xattr_list_size
-            and not partition.get(keys.key(keys.LOCKS, inode.ino))
-        )
-
-    added = []
-    remaining = request.limit
-    for entries in request.ranges:
-        directory = partition.inodes.get(entries.directory) or partition.peek(entries.directory)
-        if directory is None or directory.lease != leased.lease:
-            continue
-        pending = _scan_positions(partition, directory.ino, entries.start, remaining)
-        while pending and remaining:
-            key, value = pending.pop(0)
-            remaining -= 1
-            ino, name = keys.listed_entry(value)
-            inode = partition.peek(ino)
-            if inode is None:
-                continue
-            is_wanted = inode.is_file or (inode.is_directory and entries.recursive)
-            if is_wanted and is_available(inode):
-                inode.lease = leased.lease
-                partition.mark_changed(inode)
-                parent, position = keys.unpack(key, 2)
-                added.append(LeasedEntry(parent, name, position, inode))
-                if inode.entries:
-                    # Go depth first: a subdirectory's entries come before the rest of its parent's.
-                    pending = _scan_positions(partition, inode.ino, 0, remaining) + pending
-    return added
-
-
-def _scan_positions(partition: Partition, directory: int, start: int, limit: int) -> list[Pair]:
-    """Return up to `limit` POSITION keys of a directory with their values, from the position `start`."""
-    if not limit:
-        return []
-    return partition.scan(keys.key(keys.POSITION, directory, start), keys.key(keys.POSITION, directory + 1), limit)
-
-
-def _read_xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
-    """Return all extended attributes of an inode, or None if they are too large for a lease."""
-    if inode.xattr_list_size > _MAX_XATTR_LIST_SIZE:
-        return None
-    found = {
-        name: attributes.get_xattr(partition, inode, name) or b"" for name in attributes.list_xattrs(partition, inode)
-    }
-    return found if sum(map(len, found.values())) <= _MAX_XATTR_VALUE_BYTES else None
 
 
 def renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:

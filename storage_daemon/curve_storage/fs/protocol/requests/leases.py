@@ -28,6 +28,8 @@ from curve_storage.fs.protocol.requests.traits import (
 
 MAX_LEASE_AHEAD: Final = 128
 """The maximum number of further inodes that one `AcquireLease` command leases."""
+MAX_LEASE_AHEAD_LEVELS: Final = 8
+"""The maximum number of nested directories in which it looks for them."""
 LEASE_TTL: Final = 15.0
 """Seconds without renewal after which a lease expires."""
 LEASE_VALID_SECONDS: Final = LEASE_TTL / 3
@@ -60,18 +62,19 @@ class LeaseGrant(msgspec.Struct, array_like=True):
 
 
 class LeasedEntry(msgspec.Struct, array_like=True):
-    """A directory entry whose inode and parent directory are covered by the same write lease."""
+    """A directory entry whose inode has been leased in advance, with the inode's extended attributes."""
 
     directory: int
     name: bytes
     position: int
     inode: Inode
+    xattrs: dict[bytes, bytes] = {}
 
 
 class AcquireReply(InodeReply):
     """A leased inode with its extended attributes. `grant` is None if the inode cannot be leased.
 
-    `ahead` has the inodes that were leased with it. They have no extended attributes.
+    `ahead` has the inodes that were leased with it.
     """
 
     xattrs: dict[bytes, bytes] = {}
@@ -108,32 +111,33 @@ class WatchReply(Reply):
     recalled_ino: int | None = None
 
 
-class EntryRange(msgspec.Struct, array_like=True):
-    """The entries of a directory from the position `start`, in the order of listings.
-
-    With `recursive`, each subdirectory is followed by its own entries. Otherwise subdirectories are left out.
-    """
+class EntryName(msgspec.Struct, array_like=True):
+    """A name in a directory."""
 
     directory: Number
-    start: Number
-    recursive: bool = False
+    name: bytes
 
 
 class LeaseAhead(msgspec.Struct, array_like=True):
-    """Directory entries that a mount wants to lease in advance, because it expects to remove them soon.
+    """Up to `limit` inodes that a mount wants to lease in advance, because it expects to change them soon.
 
-    They are the first `limit` entries of `ranges`.
+    They are the neighbors of the entries in `path`. See `fs.metadata.ops.lease_ahead`.
+
+    Attributes:
+        path: The entry that is being changed, followed by that of its directory, and so on upwards.
+        recursive: Whether subdirectories and their contents are included.
     """
 
-    ranges: Annotated[list[EntryRange], Meta(max_length=2)]
+    path: Annotated[list[EntryName], Meta(max_length=MAX_LEASE_AHEAD_LEVELS)]
     limit: Annotated[int, Meta(gt=0, le=MAX_LEASE_AHEAD)]
+    recursive: bool = False
 
 
 class AcquireLease(BaseCommand[AcquireReply], tag=40):
     """Give the mount exclusive access to an inode, so that it can change the inode locally.
 
     The inode is added to the mount's lease for its quota directory. `need_inos` also requests new inode numbers.
-    `ahead` also requests further inodes, if they are available and their directories belong to that lease.
+    `ahead` also requests further inodes, if they are available.
     """
 
     ino: Number
