@@ -76,7 +76,7 @@ def data_without_space_are_dropped(patch: pytest.MonkeyPatch) -> None:
 
     def put(self: Copyset, number: int, change: Any) -> bool:
         if not original(self, number, change) and not self.chunks.exists(number):
-            self.chunks.mark_dropped(number, self.applied, change.volume)
+            self.chunks.mark_dropped(number, change.offset, change.length, self.applied, change.volume)
         return True
 
     patch.setattr(Copyset, "_try_write", put)

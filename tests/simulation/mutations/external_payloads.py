@@ -174,7 +174,7 @@ def damaged_payloads_are_not_repaired(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The blocks that an incomplete write omits count as unwritten", PAYLOAD_SCENARIOS, "missing")
 def omitted_blocks_read_as_zeros(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ChunkFile, "mark_corrupted", lambda self, blocks: None)
+    patch.setattr(ChunkFile, "mark_bad", lambda self, blocks: None)
 
 
 @mutation("A leader commits a write whose only copy is damaged", PAYLOAD_SCENARIOS, "only copy")

@@ -217,8 +217,10 @@ class ChunkService:
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
         check_extent(meta.offset, meta.length, MAX_READ_LENGTH)
         await self.context.copyset(meta.group).open_chunk(meta.chunk)
+        # The replica may have been removed in the meantime.
+        copyset = self.context.copyset(meta.group)
         # A peer that is about to drop its own copy asks for data that would survive a power failure here.
-        copyset = await ensure_durable(self.context.copyset(meta.group), meta)
+        await ensure_durable(copyset, meta)
         where = f"chunkserver {self._host.member_id} chunk {meta.chunk}"
         # `meta.applied` is the log index that a copy must have reached to be current for the peer.
         if copyset.applied < meta.applied:
@@ -252,7 +254,7 @@ class ChunkService:
                 raise Corruption(
                     f"cannot supply data for a repair: blocks {bad[:8]} are bad on this replica too", where=where
                 )
-            if meta.durable and meta.chunk in copyset.chunks.fetched:
+            if meta.durable and meta.chunk in copyset.chunks.unlogged:
                 raise Unavailable(
                     "cannot confirm that the blocks are durable: the chunk is being repaired on this replica",
                     where=where,

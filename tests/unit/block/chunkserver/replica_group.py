@@ -43,7 +43,8 @@ class LocalReplicas:
         if node in self.down:
             raise Unavailable("connection refused")
         self.before()
-        machine = await verified_read.ensure_durable(self.machines[node], request)
+        machine = self.machines[node]
+        await verified_read.ensure_durable(machine, request)
         if machine.applied < request.applied:
             raise Unavailable("this replica is behind")
         if request.chunk in machine.deferred:

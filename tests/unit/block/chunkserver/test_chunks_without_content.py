@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, HEADER_SIZE
 from curve_storage.block.chunkserver.integrity import verified_read
@@ -25,6 +26,7 @@ from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import StoreReadOnly, Unavailable
 from curve_storage.units import BLOCK_SIZE, MiB
 from tests.unit.block.chunkserver.replica_group import CRC_BYTES, Group, block
+from tests.unit.block.chunkserver.test_raft_snapshot_corruption import copied
 
 
 async def test_deferred_writes_are_kept_until_every_peer_has_them(tmp_path: Path, parts: SimpleNamespace) -> None:
@@ -142,6 +144,26 @@ async def test_a_half_filled_chunk_never_replaces_a_good_copy(
     group.replicas.down = {1, 2}
     wanted = block(3) + block(77) + bytes(BLOCK_SIZE)
     assert bytes(await verified_read.read(third, 3, 0, 3 * BLOCK_SIZE, group.repairer)) == wanted
+
+
+async def test_change_during_the_senders_repair_does_not_let_a_half_filled_chunk_replace_a_good_copy(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """The change concerns another chunk, and the receiver has the last copy of the dropped blocks."""
+    group = await half_filled(tmp_path, parts)
+    group.mine.context.peers = group.repairer
+    group.replicas.down = {2}
+
+    def change_another_block() -> None:
+        group.replicas.before = lambda: None
+        header, _ = parts.write(2, 9 * BLOCK_SIZE, block(9), group.seq + 1)
+        group.apply((commands.incomplete(header, 1 << 9), b""), nodes=(1,))
+
+    group.replicas.before = change_another_block
+    await copied(group.mine, group.machines[3])
+    received = group.machines[3].chunks.get(3)
+    data = received.read_blocking(0, 2 * BLOCK_SIZE)
+    assert not received.find_bad_blocks(0, data) and data == block(3) + block(77)
 
 
 async def test_a_half_filled_chunk_is_filled_after_a_restart(tmp_path: Path, parts: SimpleNamespace) -> None:

@@ -201,11 +201,11 @@ async def test_blocks_that_are_repaired_during_the_checkpoint_for_a_peer_do_not_
     await write(node, node.client(), 1, 0, block(1) + block(2))
     machine.chunks.get(1).mark_bad([0, 1])
     await machine.checkpoint()
-    machine.install(1, 0, [1], block(1))
+    machine.install(1, 0, [1], block(1), [0])
     write_meta = state_machine._write_meta
 
     def repair_and_write_meta(*arguments: Any) -> None:
-        machine.install(1, 1, [1], block(2))
+        machine.install(1, 1, [1], block(2), set(machine.chunks.get(1).bad))
         write_meta(*arguments)
 
     monkeypatch.setattr(state_machine, "_write_meta", repair_and_write_meta)

@@ -138,7 +138,7 @@ async def test_blocks_that_a_killed_process_had_fetched_are_synced_before_a_peer
     file = replica.machine.chunks.get(1)
     file.mark_bad([0])
     await replica.machine.checkpoint()
-    replica.machine.install(1, 0, [1], block(1))
+    replica.machine.install(1, 0, [1], block(1), [0])
     # The process is killed during the next checkpoint, before the sync.
     file.flush()
     restarted = replica.disk.load()
@@ -227,9 +227,9 @@ async def test_repair_of_a_corrupt_block_by_a_killed_process_is_synced_before_a_
     replica = Replica(parts, tmp_path)
     replica.write(1, 0, 1)
     file = replica.machine.chunks.get(1)
-    file.mark_corrupted([0])
+    file.mark_bad([0])
     await replica.machine.checkpoint()
-    replica.machine.install(1, 0, [1], block(1))
+    replica.machine.install(1, 0, [1], block(1), [0])
     # The process is killed between writing the checksums and syncing them.
     file.flush()
     restarted = replica.disk.load()

@@ -354,7 +354,7 @@ async def test_blocks_of_a_repair_that_runs_out_of_space_are_synced(
     await machine.checkpoint()
     monkeypatch.setattr(ChunkDirectory, "has_space", lambda _self, _chunk, offset, _length: offset == 0)
     with pytest.raises(StoreReadOnly):
-        machine.install(1, 0, [1, 1], block(1) + block(2))
+        machine.install(1, 0, [1, 1], block(1) + block(2), [0, 1])
     assert file.bad == {1}
     synced = record_syncs(monkeypatch)
     await verified_read.ensure_durable(machine, FetchRequest(machine.group, 1, 0, BLOCK_SIZE, 0, durable=True))

@@ -10,6 +10,7 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import raft_snapshot_source
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import Unavailable
 from curve_storage.units import BLOCK_SIZE
@@ -58,6 +59,26 @@ async def test_receiver_keeps_good_block_when_snapshot_has_corrupt_one(group: Gr
     group.replicas.down = {3}
     await copied(group.mine, group.machines[2])
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, (1, 2, 3, 4, 5, 6, 77, 8)))
+
+
+async def test_bad_block_is_repaired_before_it_is_sent_although_its_chunk_has_a_deferred_write(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group.write(1, 0, 1, 2)
+    file = group.mine.chunks.get(1)
+    file.mark_bad([0])
+    write = ChunkFile.write
+
+    def refuse_block_1(self: ChunkFile, offset: int, data: bytes) -> bool:
+        return (self, offset) != (file, BLOCK_SIZE) and write(self, offset, data)
+
+    monkeypatch.setattr(ChunkFile, "write", refuse_block_1)
+    group.write(1, 1, 22, nodes=(1, 3))
+    assert group.mine.deferred.chunks() == [1]
+    await copied(group.mine, group.machines[2])
+    received = group.machines[2].chunks.get(1)
+    data = received.read_blocking(0, BLOCK_SIZE)
+    assert not received.find_bad_blocks(0, data) and data == block(1)
 
 
 async def test_snapshot_does_not_wait_for_unresponsive_repair_source(

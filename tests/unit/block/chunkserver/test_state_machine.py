@@ -153,7 +153,7 @@ async def test_dropped_chunk_survives_restart_and_is_refilled(tmp_path: Path, pa
     assert chunk is not None
     data = chunk.read_blocking(0, 2 * BLOCK_SIZE)
     assert chunk.find_bad_blocks(0, data) == [0], "what was missed is known to be missing"
-    machine.install(3, 0, [chunk_file.crc32c(block(3))], block(3))
+    machine.install(3, 0, [chunk_file.crc32c(block(3))], block(3), [0])
     assert content(machine, 3, 0, 2 * BLOCK_SIZE) == block(3) + block(33)
     assert not disk.failures
 

@@ -33,8 +33,8 @@ class CopysetMeta:
         missing_chunks: The chunks without a file, which must be fetched from another replica.
         since: For each missing chunk, the log index after which it has not changed, or 0 if unknown.
         owners: For each missing chunk, the volume that first wrote it, or 0 if unknown.
-        incomplete_chunks: For each file that lacks blocks, its chunk ID, the log index after which those blocks have
-            not changed, and a bitmap of them.
+        incomplete_chunks: For each file with bad blocks, its chunk ID, the log index after which its dropped blocks
+            have not changed, and a bitmap of those.
         deferred: The committed writes that wait for disk space, from `DeferredWrites.dump`.
         writers: The fencing epochs and applied requests of each volume, from `WriterTable.dump`.
         allocations: The volume to which each chunk is allocated, from `AllocationTable.dump`.

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Final
@@ -37,7 +37,7 @@ from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX, LA
 from curve_storage.errors import CurveError, NoSpace, Unavailable
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.telemetry import logs
-from curve_storage.units import BLOCK_SIZE
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 PREFIX: Final = CHUNK_PREFIX
 PREFIXES: Final = (CHUNK_PREFIX, LAYER_PREFIX)
@@ -69,10 +69,10 @@ def parse_chunk_file_name(name: str) -> int | None:
     return chunk if name == chunk_file_name(chunk) else -1
 
 
-def _open_ahead(path: Path, group: int, chunk: int, missing: bytes) -> ChunkFile | None:
+def _open_ahead(path: Path, group: int, chunk: int, dropped_mask: int) -> ChunkFile | None:
     """Open a chunk file in a thread. Return None on failure, which `ChunkDirectory.get` meets again and reports."""
     try:
-        return open_file(path, group, chunk, missing)
+        return open_file(path, group, chunk, dropped_mask)
     except (OSError, CurveError):
         return None
 
@@ -108,19 +108,19 @@ class ChunkDirectory:
         self.missing = MissingData()
         """The missing chunks, and what is known about the bad blocks of the others."""
         self._dirty: list[ChunkFile] = []
-        # The chunks that have changed since the last checkpoint, but that `sync_now` has taken out of `_dirty`. A
-        # change such as a repair has no log entry, and is complete only when a checkpoint has recorded it.
-        self._synced_early: set[int] = set()
+        # Whether `sync_now` has taken a chunk out of `_dirty` since the last checkpoint. A change such as a repair has
+        # no log entry, and is complete only when a checkpoint has recorded it.
+        self._has_synced_early = False
         # The volume that first wrote each chunk. For a present chunk, this only caches the file's header.
         self._owners: dict[int, int] = {}
         self.removed = False
         """Whether the replica was removed. Its files have then been moved away, and a new replica may use the path."""
-        self.fetched: set[int] = set()
-        """The chunks with blocks that came from a peer since the last checkpoint, which a power failure would lose."""
-        self.inherited: set[int] = set()
-        """The chunks whose files an earlier process left. After a kill, its repairs may not be on the disk."""
-        self.fetch_invalidations = 0
-        """How often `invalidate_fetches` was called."""
+        self.unlogged: dict[int, int] = {}
+        """The chunks that may have data which the log cannot restore after a power failure, such as repaired blocks.
+
+        Each has a number that changes with every such write. Only `ensure_durable` removes a chunk that still exists.
+        """
+        self._unlogged_count = 0
         self.has_unsynced_names = True
         """Whether a file may have been renamed into the directory since it was last synced for a pinned file."""
 
@@ -130,7 +130,6 @@ class ChunkDirectory:
         A listed chunk without a file becomes missing, although the replay may delete it.
         """
         self.removed = False
-        self.invalidate_fetches()
         self.pinned = set()
         self._spare = set()
         self.has_unsynced_names = True
@@ -138,8 +137,10 @@ class ChunkDirectory:
         self._chunks = dict.fromkeys(sorted(present))
         self.missing.load(meta, present)
         self._dirty = []
-        self.fetched.clear()
-        self.inherited = set(present)
+        # A killed process may have left its repairs only in the page cache, and nothing records which ones.
+        self.unlogged = {}
+        for chunk in present:
+            self._mark_unlogged(chunk)
         # In `meta`, the owner 0 means unknown.
         self._owners = {chunk: owner for chunk, owner in zip(meta.missing_chunks, meta.owners, strict=False) if owner}
 
@@ -209,7 +210,7 @@ class ChunkDirectory:
             raise BlockingIOError
         path = self.path / chunk_file_name(chunk)
         try:
-            chunk_file = open_file(path, self.group, chunk, self.missing.in_closed_files.get(chunk, b""))
+            chunk_file = open_file(path, self.group, chunk, self.missing.dropped_mask(chunk))
         except OSError as error:
             raise disk_failed(error, path) from error
         self._on_opened(chunk_file)
@@ -217,14 +218,12 @@ class ChunkDirectory:
 
     def _on_opened(self, chunk_file: ChunkFile) -> None:
         self._opening.pop(chunk_file.id, None)
-        has_fetched_blocks = self.missing.on_opened(chunk_file)
+        self.missing.on_opened(chunk_file.id)
         self._chunks[chunk_file.id] = chunk_file
         self._files.add(self, chunk_file)
-        if has_fetched_blocks:
-            # The previous process may have been killed while they were only in the page cache.
-            self.mark_fetched(chunk_file)
-        elif chunk_file.bad:
-            # Opening has recorded the bad blocks only in the header in memory, so the next checkpoint must write it.
+        if chunk_file.bad or self.missing.dropped_mask(chunk_file.id):
+            # Opening has recorded the bad blocks only in the header in memory. And a killed process may have fetched
+            # dropped blocks into the page cache, which the next checkpoint no longer lists as dropped.
             self.mark_dirty(chunk_file)
 
     def owner(self, chunk: int, wait: bool = True) -> int:
@@ -247,8 +246,8 @@ class ChunkDirectory:
         opening = self._opening.get(chunk)
         if opening is None:
             path = self.path / chunk_file_name(chunk)
-            missing = self.missing.in_closed_files.get(chunk, b"")
-            opening = asyncio.get_running_loop().run_in_executor(io, _open_ahead, path, self.group, chunk, missing)
+            dropped = self.missing.dropped_mask(chunk)
+            opening = asyncio.get_running_loop().run_in_executor(io, _open_ahead, path, self.group, chunk, dropped)
             self._opening[chunk] = opening
         # Other tasks may be waiting for the same file, so cancelling this one must not cancel the future.
         try:
@@ -382,7 +381,7 @@ class ChunkDirectory:
     def with_bad_blocks(self) -> list[int]:
         """Return the IDs of the chunks whose file has blocks that are known to be corrupt or absent."""
         return [
-            *self.missing.in_closed_files,
+            *sorted(self.missing.in_closed_files),
             *[number for number, chunk in self._chunks.items() if chunk is not None and chunk.bad],
         ]
 
@@ -397,31 +396,30 @@ class ChunkDirectory:
         """Describe the files with bad blocks for a checkpoint."""
         return self.missing.describe_files([chunk for chunk in self._chunks.values() if chunk is not None])
 
-    def mark_dropped(self, chunk: int, peer_index: int, owner: int) -> None:
-        """Record that this replica has dropped some of a chunk's data, because its disk is full.
+    def mark_dropped(self, chunk: int, offset: int, length: int, peer_index: int, owner: int) -> None:
+        """Record that this replica has dropped a change to a range of a chunk, because its disk is full.
 
-        Every peer that has reached the log index `peer_index` has that data. `owner` is the chunk's volume ID.
+        Every peer that has reached the log index `peer_index` has that data. `owner` is the chunk's volume ID. See
+        `get` for the errors.
         """
-        if chunk not in self._chunks:
+        chunk_file = self.get(chunk)
+        if chunk_file is None:
             self.missing.chunks.add(chunk)
             self._owners.setdefault(chunk, owner)
-        self.missing.on_dropped(chunk, peer_index)
+            self.missing.on_dropped(chunk, 0, CHUNK_SIZE, peer_index)
+        else:
+            chunk_file.mark_bad(range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE))
+            self.mark_dirty(chunk_file)
+            self.missing.on_dropped(chunk, offset, length, peer_index)
 
-    def required_peer_index(self, chunk: int, blocks: Collection[int], applied: int) -> int:
-        """Return the log index that a peer must have applied to supply `blocks`. `applied` is this replica's index."""
-        return self.missing.required_peer_index(chunk, self._chunks.get(chunk), blocks, applied)
-
-    def invalidate_fetches(self) -> None:
-        """Make the repairs in progress discard what they are fetching, because it may be outdated now.
-
-        A repair compares `fetch_invalidations` before and after its request to the peer.
-        """
-        self.fetch_invalidations += 1
-
-    def mark_fetched(self, chunk: ChunkFile) -> None:
+    def mark_repaired(self, chunk: ChunkFile) -> None:
         """Record that blocks from another replica were written to the chunk and are not durable yet."""
-        self.fetched.add(chunk.id)
+        self._mark_unlogged(chunk.id)
         self.mark_dirty(chunk)
+
+    def _mark_unlogged(self, chunk: int) -> None:
+        self._unlogged_count += 1
+        self.unlogged[chunk] = self._unlogged_count
 
     # ---- Deleting, replacing and closing
 
@@ -433,6 +431,7 @@ class ChunkDirectory:
             self.missing.on_deleted(chunk)
             self._opening.pop(chunk, None)
             self._owners.pop(chunk, None)
+            self.unlogged.pop(chunk, None)
             if chunk in self._chunks:
                 chunk_file = self._chunks.pop(chunk)
                 if chunk_file is not None:
@@ -477,7 +476,8 @@ class ChunkDirectory:
         self.has_unsynced_names = True
         self.missing.on_replaced(chunk, snapshot_index)
         self._owners.pop(chunk, None)
-        self.invalidate_fetches()
+        # The new file's name is not durable yet.
+        self._mark_unlogged(chunk)
         return old_path
 
     def close(self, chunk: ChunkFile) -> None:
@@ -525,13 +525,9 @@ class ChunkDirectory:
             chunk.dirty = True
             self._dirty.append(chunk)
 
-    def on_checkpoint(self) -> None:
-        """Note that a checkpoint has made blocks fetched from peers durable, except in chunks changed since."""
-        self.fetched &= {chunk.id for chunk in self._dirty} | self._synced_early
-
     @property
     def has_dirty(self) -> bool:
-        return bool(self._dirty) or bool(self._synced_early)
+        return bool(self._dirty) or self._has_synced_early
 
     def take_dirty(self) -> list[ChunkFile]:
         """Return and clear the list of chunks changed since the last call.
@@ -539,7 +535,7 @@ class ChunkDirectory:
         The caller must `flush` and sync each, and then call either `end_sync` or `put_back_dirty`.
         """
         taken = self._dirty
-        self._synced_early = set()
+        self._has_synced_early = False
         self._dirty = []
         return taken
 
@@ -589,7 +585,7 @@ class ChunkDirectory:
         # The list would keep the descriptor open. A checkpoint in progress may have taken the chunk from it already.
         if chunk in self._dirty:
             self._dirty.remove(chunk)
-            self._synced_early.add(chunk.id)
+            self._has_synced_early = True
         return True
 
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:

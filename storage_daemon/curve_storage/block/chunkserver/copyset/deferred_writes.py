@@ -13,6 +13,7 @@ that state to another member. Both must therefore carry the writes that are in n
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -73,6 +74,14 @@ class DeferredWrites:
 
     def changes_of(self, chunk: int) -> Sequence[ChunkChange]:
         return tuple(self._changes.get(chunk, ()))
+
+    def has_exactly(self, chunk: int, changes: Sequence[ChunkChange]) -> bool:
+        """Return whether a chunk's waiting writes are still those that `changes_of` has returned.
+
+        Equal writes do not count, because they may come from later log entries or from a Raft snapshot.
+        """
+        waiting = self._changes.get(chunk, [])
+        return len(waiting) == len(changes) and all(map(operator.is_, waiting, changes))
 
     def add(self, chunk: int, change: ChunkChange) -> None:
         self._changes.setdefault(chunk, []).append(change)
@@ -143,7 +152,7 @@ class DeferredWrites:
             if change.data is None:
                 opened.discard(change.offset, change.length)
             elif change.is_unknown:
-                opened.mark_corrupted(change.blocks)
+                opened.mark_bad(change.blocks)
             elif not opened.write(change.offset, change.data):
                 return False
         opened.flush()

@@ -103,7 +103,7 @@ class ChunkMerger:
                 # during the copy, so look it up again.
                 old_file = chunks.get(self._chunk_id)
                 if old_file is not None:
-                    old_file.mark_corrupted(bad)
+                    old_file.mark_bad(bad)
                     chunks.mark_dirty(old_file)
                 raise Aborted(
                     "cannot complete the Raft snapshot: "

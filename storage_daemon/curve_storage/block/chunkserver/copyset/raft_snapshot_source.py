@@ -181,12 +181,13 @@ class CopysetSource:
             Unavailable: No peer answers for the blocks that this replica dropped when its disk was full. The receiver
                 may have one of their few copies, which the snapshot must not replace.
         """
-        dropped = self._copyset.chunks.missing.dropped_blocks(chunk)
-        await self._repair_blocks(chunk.id, dropped)
-        # If committed writes to the chunk wait in memory for disk space (`deferred`), its bad blocks are merely
-        # outdated, and `meta` carries their new contents.
-        if chunk.id not in self._copyset.deferred:
-            await self._try_repair(chunk.id, sorted(chunk.bad.difference(dropped)))
+        # The receiver gets every change that this replica has not written to its file yet, from `meta` or from the log.
+        # So it needs no copy of the blocks of deferred writes, nor of those that change during the repair.
+        outdated = {block for change in self._copyset.deferred.changes_of(chunk.id) for block in change.blocks}
+        dropped = self._copyset.chunks.missing.dropped_blocks(chunk) - outdated
+        corrupt = chunk.bad - dropped - outdated
+        await self._repair_blocks(chunk.id, sorted(dropped))
+        await self._try_repair(chunk.id, sorted(corrupt))
 
     async def _try_repair(self, chunk_id: int, blocks: list[int]) -> None:
         """Try to repair a chunk's corrupt blocks from peers before sending them in a Raft snapshot.

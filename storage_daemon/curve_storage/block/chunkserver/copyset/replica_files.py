@@ -12,10 +12,8 @@ A replica can lack data. A *repair* then *fetches* it from a peer, and stores it
     never written    The chunk does not exist, or the block is unwritten.   zeros; nothing is lacking
     missing chunk    The chunk exists, but has no file here.                must be fetched
     bad block        The file does not have the block's current contents.   must be fetched
-    corrupted block  A bad block that needs an up-to-date peer.             must be fetched
 
-For a corrupted block, the peer must have applied as much as this replica. For data that was dropped when the peers had
-reached entry 100, a peer at 100 will do, even if this replica is at 500 by now.
+`missing_data` decides which peers' copies are current. Every change that reaches a file must be reported to it.
 
 If the disk has no space for a change, it waits in memory as a *deferred write*, and so do all later changes to the same
 chunk. The blocks that it covers are marked as bad, which keeps reads away from their old contents. A deferred write
@@ -123,6 +121,8 @@ class ReplicaFiles:
         changed = self.changes.last
         recent = self.changes.recent
         has_layers = self.layers.file_count > 0
+        missing = self.chunks.missing
+        is_tracking_changes = missing.is_tracking_changes
         for position, write in enumerate(unwritten):
             # This is `changes.record`, inlined. `applied` is an upper bound on the write's log index.
             changed[write.file] = applied
@@ -137,6 +137,8 @@ class ReplicaFiles:
             ):
                 # The disk is full, so this write and the later ones may have to wait for space.
                 return self._write_or_defer_all(unwritten[position:])
+            if is_tracking_changes:
+                missing.on_changed(write.file, write.offset, len(write.data))
 
     def discard_in_file(self, file: int, volume: int, sn: int, offset: int, length: int) -> None:
         """Make a range of a chunk file read as zeros, or delete the file if the range covers it."""
@@ -175,6 +177,7 @@ class ReplicaFiles:
             return
         self.changes.record(write.chunk, self.applied + 1, write.offset, write.length)
         chunk.set_checksums(write.offset, checksums)
+        self.chunks.missing.on_changed(write.chunk, write.offset, write.length)
 
     def write_incomplete(self, write: BlockRange, sn: int, missing: int, payload: memoryview) -> None:
         """Apply a write of which the leader no longer had all blocks. `missing` has a bit for each one that it omitted.
@@ -225,23 +228,19 @@ class ReplicaFiles:
         chunk = self.chunks.for_write(chunk_id, change.volume, change.sn)
         if chunk is None:
             return False
-        if change.is_unknown:
-            # The blocks must be fetched from a peer that has this write. Marking them as corrupted, and not merely as
-            # bad, demands a peer that has applied as much as this replica.
-            chunk.mark_corrupted(change.blocks)
-            # A fetch in flight may bring the contents from before this write. `install` skips blocks that were
-            # rewritten, but these are still bad. So make the running repairs discard what they are fetching.
-            self.chunks.invalidate_fetches()
-            return True
-        if change.data is not None:
-            return self.chunks.has_space(chunk, change.offset, change.length) and chunk.write(
-                change.offset, change.data
-            )
-        chunk.discard(change.offset, change.length)
-        if chunk.is_blank:
-            # The next checkpoint frees the file. If it were freed here and the chunk recreated before that checkpoint,
-            # the two files could not be told apart after a crash.
-            self._emptied.add(chunk_id)
+        if change.data is None:
+            chunk.discard(change.offset, change.length)
+            if chunk.is_blank:
+                # The next checkpoint frees the file. If it were freed here and the chunk recreated before that
+                # checkpoint, the two files could not be told apart after a crash.
+                self._emptied.add(chunk_id)
+        elif change.is_unknown:
+            chunk.mark_bad(change.blocks)
+        elif not (
+            self.chunks.has_space(chunk, change.offset, change.length) and chunk.write(change.offset, change.data)
+        ):
+            return False
+        self.chunks.missing.on_changed(chunk_id, change.offset, change.length)
         return True
 
     def _mark_outdated(self, chunk_id: int, change: ChunkChange) -> None:
@@ -290,12 +289,18 @@ class ReplicaFiles:
 
         The data is fetched back when there is space. This does nothing unless `changes` are exactly the chunk's
         deferred changes. `peer_index` is the log index that the other replicas had reached.
+
+        Raises:
+            DiskFailed: The chunk's file cannot be opened.
+            Unavailable: The replica was removed.
         """
-        if self.deferred.changes_of(chunk_id) != tuple(changes):
-            # In the meantime more changes were deferred, these were written, or the chunk was deleted.
+        if not self.deferred.has_exactly(chunk_id, changes):
+            # In the meantime more changes were deferred, these were written, the chunk was deleted, or a Raft snapshot
+            # was installed.
             return
+        for change in changes:
+            self.chunks.mark_dropped(chunk_id, change.offset, change.length, peer_index, change.volume)
         self.deferred.drop(chunk_id)
-        self.chunks.mark_dropped(chunk_id, peer_index, changes[0].volume)
         self._update_deferred_state()
 
     def _reserve_deferred(self, meta: CopysetMeta) -> None:
@@ -317,21 +322,13 @@ class ReplicaFiles:
 
     # ---- Repair
 
-    def required_peer_index(self, chunk_id: int, blocks: Collection[int]) -> int:
-        """Return the log index that another replica must have applied for its copy of these blocks to be current.
-
-        Deferred changes are not taken into account.
-        """
-        return self.chunks.required_peer_index(chunk_id, blocks, self.applied)
-
     def install(
-        self, chunk_id: int, first: int, checksums: Sequence[int], data: Buffer, corrupt: Collection[int] = ()
+        self, chunk_id: int, first: int, checksums: Sequence[int], data: Buffer, blocks: Collection[int]
     ) -> int:
-        """Replace bad blocks with another replica's copies, and return how many were replaced.
+        """Replace `blocks` with another replica's copies, and return how many were replaced.
 
-        Blocks that have been rewritten in the meantime are left alone. `checksums` has one item per block, starting at
-        `first`, with 0 for an unwritten block. `corrupt` has the blocks that fail their checksums at this moment. Those
-        that are marked as bad need not be in it.
+        `checksums` and `data` start at the block `first`, and the checksum of an unwritten block is 0. `blocks` must
+        be bad at this moment, and their copies must be current (see `missing_data`).
 
         Raises:
             DiskFailed: A write failed.
@@ -347,7 +344,7 @@ class ReplicaFiles:
         repaired = 0
         for position, checksum in enumerate(checksums):
             block = first + position
-            if block not in chunk.bad and block not in corrupt:
+            if block not in blocks:
                 continue
             if self.has_deferred_writes and self.deferred.covers(chunk_id, block):
                 # The deferred change will replace the block when there is space.
@@ -361,6 +358,6 @@ class ReplicaFiles:
                     todo="Free space on this disk",
                 )
             # Record each block at once, because the next one may fail.
-            self.chunks.mark_fetched(chunk)
+            self.chunks.mark_repaired(chunk)
             repaired += 1
         return repaired

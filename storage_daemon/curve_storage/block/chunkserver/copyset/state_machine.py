@@ -347,8 +347,8 @@ class Copyset(ReplicaFiles):
                 self.retry_deferred()
             meta = self.describe()
             # A repair changes files without a log entry, so an unchanged index alone does not make a checkpoint
-            # needless. `save_chunks` may have synced the fetched blocks, but only `meta` records a new file.
-            has_changes = self.chunks.has_dirty or bool(self.chunks.fetched) or self._must_rewrite_meta
+            # needless.
+            has_changes = self.chunks.has_dirty or self._must_rewrite_meta
             if meta.index == self._durable and not has_changes:
                 return self._durable
             # A restart from this checkpoint repeats its deferred writes, which would destroy an external payload in
@@ -378,7 +378,6 @@ class Copyset(ReplicaFiles):
         """Release what was kept only for a replay from the previous checkpoint."""
         self._durable = max(self._durable, meta.index)
         self._must_rewrite_meta = False
-        self.chunks.on_checkpoint()
         self.payloads.on_checkpoint(meta.index)
         # Only a file that the durable checkpoint no longer lists may be freed.
         emptied = self._still_empty() - set(meta.chunks)
@@ -427,6 +426,8 @@ class Copyset(ReplicaFiles):
             DiskFailed, OSError: A write or sync failed.
         """
         while self.chunks.has_dirty:
+            # Only `meta` records a file that a repair has created.
+            self._must_rewrite_meta = True
             await self._sync_chunks(self.chunks.take_dirty())
 
     async def _sync_chunks(self, dirty: list[ChunkFile]) -> None:

@@ -176,8 +176,7 @@ class ChunkFile:
 
     __slots__ = (
         "_bitmap", "_changed_pages", "_dirty_blocks", "_flushed_header", "_is_sparse", "_raw_table", "bad",
-        "corrupted", "dirty", "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "version",
-        "volume",
+        "dirty", "fd", "group", "handle", "id", "path", "sn", "stale", "table", "used", "version", "volume",
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
@@ -200,9 +199,6 @@ class ChunkFile:
         # See `UnsyncedFile`.
         self._dirty_blocks = bytearray(_REGIONS)
         self.bad: set[int] = set()
-        self.corrupted: set[int] = set()
-        """The blocks in `bad` that were stored on this disk and then corrupted, as opposed to never having been stored.
-        """
         self.dirty = False
         # Set when the chunk is deleted or closed. Another object may then represent the same file.
         self.stale = False
@@ -299,8 +295,7 @@ class ChunkFile:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise disk_failed(error, self.path) from error
-            # If this is a repair, the blocks may have changed since the chunk's dropped data last did.
-            self.mark_corrupted([each for each in range(block, block + (length >> _SHIFT)) if each not in self.bad])
+            self.mark_bad(range(block, block + (length >> _SHIFT)))
             return False
         if length == BLOCK_SIZE:
             # This is `set_checksums` for a single block, the most common case.
@@ -380,20 +375,10 @@ class ChunkFile:
             self._bitmap[block >> 3] &= ~(1 << (block & 7)) & 0xFF
 
     def mark_bad(self, blocks: Sequence[int]) -> None:
-        """Mark blocks as missing, so that reads fetch them from another replica.
-
-        That replica need only have reached the chunk's recorded log index (see `missing_data`), so this is only for
-        blocks that are deferred or dropped. Use `mark_corrupted` for all others.
-        """
+        """Mark blocks as bad, so that reads fetch them from another replica."""
         self.bad.update(blocks)
-        self.corrupted.difference_update(blocks)
         for block in blocks:
             self._set_bad(block)
-
-    def mark_corrupted(self, blocks: Sequence[int]) -> None:
-        """Mark blocks as bad. They may be repaired only from a replica whose applied index is at least this one's."""
-        self.mark_bad(blocks)
-        self.corrupted.update(blocks)
 
     def mark_all_bad(self) -> None:
         self.bad.update(range(BLOCKS))

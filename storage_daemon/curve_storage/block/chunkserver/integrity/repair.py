@@ -1,7 +1,7 @@
 """Repair bad blocks by fetching verified copies from other replicas.
 
-A copy is accepted only from a replica that has applied at least as much of the log as this one, or at least the last
-entry that is known to have changed the block. A replica that lags could return an outdated block with a valid checksum.
+A replica that lags could return an outdated block with a valid checksum. `copyset.missing_data` has the rule for which
+copies may be used. `Repairer.fetch` applies it to each request, and `Repairer.repair` to each block that it stores.
 
 A *bad* block fails its checksum or is absent on this replica, and a *missing* chunk has no local file at all. A
 *deferred write* is committed but waits in memory because the disk is full. A replica may drop it once `peers_hold` has
@@ -21,7 +21,7 @@ import msgspec
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
+from curve_storage.block.chunkserver.disk.block_bitmap import block_runs, mask_of
 from curve_storage.consensus.api import AddressResolver, Buffer
 from curve_storage.errors import Corruption, CurveError, Unavailable
 from curve_storage.telemetry import logs, metrics
@@ -124,8 +124,8 @@ class Repairer:
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, wait_for_peers: bool = True) -> None:
         """Replace corrupt or absent blocks of a local chunk with verified copies from other replicas.
 
-        See `fetch` for `wait_for_peers`. Blocks stay bad without an error if their copies became outdated during the
-        fetch, so a caller that needs the data must read it again, and repeat the repair.
+        See `fetch` for `wait_for_peers`. A block that changes during the fetch, or that has a deferred write, is left
+        alone. It may still be bad, so a caller that needs its new contents must read it again, and repeat the repair.
 
         Raises:
             Corruption: No replica has a good copy.
@@ -139,9 +139,12 @@ class Repairer:
         if not await copyset.find_bad_blocks(chunk, first, count):
             # The blocks were repaired, overwritten or deleted in the meantime.
             return
-        before = _invalidation_marks(copyset, chunk)
+        missing = copyset.chunks.missing
+        pending = missing.begin_repair(chunk, mask_of(first * BLOCK_SIZE, count * BLOCK_SIZE))
         try:
             checksums, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
+            # Nothing may be awaited between finding these blocks and `install`.
+            still_bad = await copyset.find_bad_blocks(chunk, first, count)
         except Corruption:
             if count == 1:
                 raise
@@ -149,15 +152,14 @@ class Repairer:
             for block in range(first, first + count):
                 await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
-        # Ordinary writes during the fetch are safe, because only the blocks that are still bad are replaced. Nothing
-        # may be awaited between finding those and `install`.
-        still_bad = await copyset.find_bad_blocks(chunk, first, count)
-        if _invalidation_marks(copyset, chunk) != before:
-            # The copy may be outdated.
+        finally:
+            missing.end_repair(pending)
+        blocks = {block for block in still_bad if pending.is_current(block)}
+        if not blocks:
             return
         # `fetch` has noted this too, but a read may have confirmed that note while the blocks were being checked.
         _note_newer_data(copyset)
-        repaired = copyset.install(chunk, first, checksums, data, set(still_bad))
+        repaired = copyset.install(chunk, first, checksums, data, blocks)
         if repaired:
             _repaired.inc(repaired)
             log.warning(
@@ -228,8 +230,9 @@ class Repairer:
             Corruption: No member has a good copy.
             Unavailable: A member that may have a good copy is unreachable or lagging.
         """
-        needed = copyset.required_peer_index(chunk, range(first, first + count))
-        request = FetchRequest(copyset.group, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, needed, deferred=True)
+        offset, length = first * BLOCK_SIZE, count * BLOCK_SIZE
+        needed = copyset.chunks.missing.required_peer_index(chunk, mask_of(offset, length), copyset.applied)
+        request = FetchRequest(copyset.group, chunk, offset, length, needed, deferred=True)
         others = sorted(
             copyset.membership.members - {self._member_id},
             key=lambda member_id: (self._failure_rank.get(member_id, 0), member_id),
@@ -285,15 +288,6 @@ def _note_newer_data(copyset: Copyset) -> None:
     """
     copyset.fetches += 1
     copyset.on_newer_data()
-
-
-def _invalidation_marks(copyset: Copyset, chunk: int) -> tuple[int, int]:
-    """Return a value that changes whenever a bad block of the chunk may get new contents and yet stay bad.
-
-    That happens if this replica drops another write to the chunk, which raises the recorded log index. It also happens
-    if a Raft snapshot replaces files, or a write arrives without its data, both of which invalidate all fetches.
-    """
-    return copyset.chunks.missing.recorded_index(chunk), copyset.chunks.fetch_invalidations
 
 
 def _spans_to_fetch(blocks: Collection[int]) -> list[tuple[int, int]]:

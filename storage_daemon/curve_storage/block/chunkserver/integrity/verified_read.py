@@ -147,26 +147,24 @@ async def _read_deferred(
     return copyset.deferred.overlay(chunk_id, offset, data, bad)
 
 
-async def ensure_durable(copyset: Copyset, request: FetchRequest) -> Copyset:
-    """Before serving a peer's fetch that asks for durable data, sync any repaired blocks of the chunk to disk.
+async def ensure_durable(copyset: Copyset, request: FetchRequest) -> None:
+    """Before serving a peer's fetch that asks for durable data, sync what the log could not restore of the chunk.
 
     The peer is about to drop its own copy. Repaired blocks are not in the Raft log, so a power failure would lose them
-    here until a checkpoint has synced the file. This takes one if necessary, and returns `copyset`.
+    here until a checkpoint has synced the file. The chunk stays in `unlogged` if it is repaired again meanwhile.
 
     Raises:
         StoreReadOnly, DiskFailed: The checkpoint failed.
     """
-    if not request.durable:
-        return copyset
     chunks = copyset.chunks
-    if request.chunk in chunks.inherited:
-        # Nothing records which blocks the earlier process repaired, so assume that it repaired some.
-        if (chunk := chunks.get(request.chunk)) is not None:
-            chunks.mark_fetched(chunk)
-        chunks.inherited.discard(request.chunk)
-    if request.chunk in chunks.fetched:
-        await copyset.checkpoint()
-    return copyset
+    change = chunks.unlogged.get(request.chunk)
+    if not request.durable or change is None:
+        return
+    if (chunk := chunks.get(request.chunk)) is not None:
+        chunks.mark_dirty(chunk)
+    await copyset.checkpoint()
+    if chunks.unlogged.get(request.chunk) == change:
+        del chunks.unlogged[request.chunk]
 
 
 async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where: str) -> tuple[bytes, Buffer]:

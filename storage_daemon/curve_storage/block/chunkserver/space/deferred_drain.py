@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from curve_storage.aio.repeat import note_progress, repeat
+from curve_storage.aio.tasks import gather_all
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
@@ -121,29 +122,18 @@ class DeferredWriteDrainer:
         if copyset.retry_deferred():
             return
         chunks = copyset.deferred.chunks()
-        invalidations = copyset.chunks.fetch_invalidations
         for start in range(0, len(chunks), _MAX_CONCURRENT_CHUNKS):
-            await asyncio.gather(
-                *[
-                    self._drop_if_held_by_peers(copyset, chunk, invalidations)
-                    for chunk in chunks[start : start + _MAX_CONCURRENT_CHUNKS]
-                ]
-            )
+            batch = chunks[start : start + _MAX_CONCURRENT_CHUNKS]
+            await gather_all([self._drop_if_held_by_peers(copyset, chunk) for chunk in batch])
             note_progress()
 
-    async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, invalidations: int) -> None:
-        """Discard a chunk's writes that wait for disk space, if all other replicas prove that they hold the data.
-
-        Discarding is safe only while the blocks that the writes should have changed are marked as bad, as they are
-        after a failed retry. A Raft snapshot that replaces the chunk's file loses those marks, and increments the
-        counter `fetch_invalidations`. The writes are therefore kept unless the counter still equals `invalidations`,
-        its value at the last retry.
-        """
+    async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int) -> None:
+        """Discard a chunk's writes that wait for disk space, if all other replicas prove that they hold the data."""
         changes = copyset.deferred.changes_of(chunk)
         applied = copyset.applied
         blocks = {block for change in changes for block in change.blocks}
-        held_by_peers = bool(changes) and await self._repairer.peers_hold(copyset, chunk, blocks, applied)
-        if held_by_peers and copyset.chunks.fetch_invalidations == invalidations:
+        if changes and await self._repairer.peers_hold(copyset, chunk, blocks, applied):
+            await copyset.open_chunk(chunk)
             copyset.drop_deferred(chunk, changes, applied)
 
     def _report(self, waiting: set[int]) -> None:
