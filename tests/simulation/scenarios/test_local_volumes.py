@@ -87,7 +87,7 @@ class LocalAdministrator(Administrator):
         while True:
             if self.machine.serving:
                 groups = self.machine.host.engine.groups.values()
-                if not (due := [each for each in groups if each.applied_bytes or each.checkpointing]):
+                if not (due := [each for each in groups if each.needs_checkpoint or each.checkpointing]):
                     return
                 for group in due:
                     group.checkpointed_at = -math.inf

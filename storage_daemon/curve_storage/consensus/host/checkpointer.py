@@ -5,9 +5,8 @@ share the WAL, so a single group without a recent checkpoint can keep it full. T
 wait. Entries that even a checkpoint cannot release are left to the `Relocator`: those that are uncommitted, or are kept
 for a member that is receiving a snapshot. It rewrites them at the end of the WAL, which frees their old segments.
 
-A group's `applied_bytes` is what it has applied since its last checkpoint, and at least 1 if it needs a checkpoint for
-another reason. It cannot be checkpointed while its `raft` is None, which means that the replica is damaged, or while it
-is `installing` a snapshot that replaces its state.
+A group cannot be checkpointed while its `raft` is None, which means that the replica is damaged, or while it is
+`installing` a snapshot that replaces its state.
 
 A checkpoint is *slow* if the state machine's `CheckpointPolicy` says that it can take long. Such a checkpoint runs in a
 task of its own, so that it does not delay those of the other groups. The WAL's `pool` holds its segment files: `limit`
@@ -67,7 +66,7 @@ class Checkpointer:
                 group for group_id in engine.log.blocking_groups() if (group := engine.groups.get(group_id)) is not None
             ]
         for group in engine.groups.values():
-            if group in due or group.raft is None or not group.applied_bytes:
+            if group in due or group.raft is None or not group.needs_checkpoint:
                 continue
             policy = group.machine.checkpoint_policy() or self._default_policy
             if group.applied_bytes >= policy.after_bytes or now - group.checkpointed_at >= policy.after_seconds:
@@ -129,12 +128,12 @@ class Checkpointer:
         started = time.perf_counter()
         # Reset the count first, because the commands that are applied meanwhile count towards the next checkpoint.
         group.applied_bytes = 0
+        group.is_checkpoint_requested = False
         try:
             index = await host.disk_watchdog.track_maintenance(group.machine.checkpoint())
         except StoreReadOnly as error:
             log.warning("skipping a checkpoint because the store is read-only", group=group.id, error=str(error))
-            # `_due` skips a group without applied bytes, and this one must be tried again.
-            group.applied_bytes = 1
+            group.is_checkpoint_requested = True
             return
         except CurveError as error:
             host.fatal(error)

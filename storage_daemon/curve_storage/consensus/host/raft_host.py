@@ -544,8 +544,8 @@ class RaftHost:
     def request_checkpoint(self, group: int) -> None:
         """Checkpoint a group when its policy says so, even if it applies no command. An unknown group is ignored."""
         replica = self.engine.groups.get(group)
-        if replica is not None and not replica.applied_bytes:
-            replica.applied_bytes = 1
+        if replica is not None:
+            replica.is_checkpoint_requested = True
 
     def set_apply_paused(self, group: int, paused: bool) -> None:
         """Pause or resume applying a group's committed entries, while its log keeps being replicated.

@@ -58,6 +58,7 @@ class Group:
         "halt",
         "id",
         "installing",
+        "is_checkpoint_requested",
         "leading_since",
         "leading_term",
         "log",
@@ -109,10 +110,17 @@ class Group:
         """Whether a Raft snapshot is being installed."""
         self.applied_bytes = 0
         """The bytes of commands that were applied since the last checkpoint began."""
+        self.is_checkpoint_requested = False
+        """Whether the state has changed without a command, or the last checkpoint must be repeated."""
         self.checkpointing = False
         self.checkpointed_at = 0.0
         self.waiting_bytes = 0
         """Bytes of unfinished proposals. They keep old WAL segments in use, unless small enough to be copied out."""
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether a checkpoint would save anything. The state machine's policy decides when it is taken."""
+        return self.applied_bytes > 0 or self.is_checkpoint_requested
 
     def take_proposals(self, raft: Raft) -> list[Proposal]:
         """Remove and return the queued proposals, up to the first one that must wait at the `overwrite_gate`."""
