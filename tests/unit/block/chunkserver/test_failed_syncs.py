@@ -221,6 +221,24 @@ async def test_entries_that_need_no_further_descriptor_are_applied_while_no_head
     assert not machine.chunks.must_wait_for_checkpoint
 
 
+@pytest.mark.virtual_time
+async def test_deletion_is_applied_although_an_earlier_write_waits_for_a_checkpoint_that_cannot_succeed(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_space(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "full")
+
+    machine = parts.Disk(tmp_path, files=24, open_limit=4).create()
+    monkeypatch.setattr(os, "pwritev", no_space)
+    chunk = 1
+    while not machine.chunks.must_wait_for_checkpoint:
+        apply(machine, parts.write(chunk, 0, block(1), chunk))
+        chunk += 1
+    log = [parts.write(chunk, 0, block(1), chunk), commands.delete_volume(5, range(1, chunk + 1))]
+    await asyncio.wait_for(apply_like_raft(machine, log), 60)
+    assert not machine.chunks.ids()
+
+
 async def test_repair_of_a_corrupt_block_by_a_killed_process_is_synced_before_a_peer_relies_on_it(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,8 @@ from curve_storage.telemetry import logs
 
 SLOW_OPEN_SECONDS: Final = 3.0
 _POLL_SECONDS: Final = 0.1
+_CHECKPOINT_TIMEOUT: Final = 30.0
+"""Seconds for which one log entry waits for a checkpoint that lets it open a file."""
 _MAX_FILES_AHEAD: Final = 16
 """How many files are opened for log entries at a time, unless a single entry needs more."""
 
@@ -100,10 +102,23 @@ class FileOpener:
         return count, self._prepare(sorted(files))
 
     async def _open_after_checkpoint(self, files: list[int]) -> None:
-        """Wait until a checkpoint has made room for more dirty files, and then open `files`."""
+        """Wait until a checkpoint has made room for more dirty files, and then open `files`.
+
+        After a timeout, they are opened anyway, because a later entry may be the deletion that lets checkpoints succeed
+        again. The next entry waits again, so the spare descriptors are used up only slowly.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + _CHECKPOINT_TIMEOUT
         timer = _SlowOpenTimer(self._chunks.group, self._on_slow)
         try:
             while self._chunks.must_wait_for_checkpoint and not self._chunks.removed:
+                if loop.time() >= deadline:
+                    log.warning(
+                        "no checkpoint has made room for more open chunk files; exceeding the limit for one log entry",
+                        group=self._chunks.group,
+                        hint="Free space on this disk's file system",
+                    )
+                    break
                 await asyncio.sleep(_POLL_SECONDS)
         finally:
             timer.cancel()

@@ -29,7 +29,7 @@ class OpenFiles:
     3. At a quarter above the limit, each new file syncs and closes an old one. That blocks the event loop, but running
        out of descriptors would stop the chunkserver. It happens only if checkpoints fail or take very long.
     4. On a full file system, even that sync can be impossible. At about three quarters above the limit, `is_exhausted`
-       makes the log entries that need another file wait until a checkpoint has succeeded.
+       makes the log entries that need another file wait for a checkpoint, each for a limited time.
     """
 
     def __init__(self, limit: int) -> None:
