@@ -64,6 +64,18 @@ def pread_with_flags(descriptor: int, target: Any, offset: int, flags: int) -> i
     return _call("preadv64v2", descriptor, ctypes.byref(vector), 1, ctypes.c_int64(offset), flags)
 
 
+def fallocate(descriptor: int, offset: int, length: int) -> None:
+    """Allocate a range of a file with fallocate(2), which never changes its contents.
+
+    If the file system lacks that call, `os.posix_fallocate` instead reads a byte of each block and writes it back if it
+    is zero. That can undo a part of another thread's write.
+
+    Raises:
+        OSError: The allocation failed. The error is EOPNOTSUPP if the file system lacks the call.
+    """
+    _call("fallocate64", descriptor, 0, ctypes.c_int64(offset), ctypes.c_int64(length))
+
+
 def pidfd_open(pid: int) -> int:
     """Return a close-on-exec descriptor that refers to a process. Raise ProcessLookupError if it does not exist."""
     if hasattr(os, "pidfd_open"):

@@ -292,6 +292,7 @@ def _patch(disk: SimOs, put: Callable[[Any, str, Any], None], *, previous: bool)
     keyring = modules["wire.token"].Keyring
     put(keyring, "load", classmethod(lambda cls, path, clock=None: cls("k1", {"k1": b"k" * 32}, clock)))
     if not previous:
+        put(modules["system.syscalls"], "fallocate", disk.posix_fallocate)
         put(modules["crypto.keyring"], "load", lambda path: RUNNING.process.world.master_keys)
     put(modules["mds.daemon"], "create_server", SimGrpcServer)
     put(modules["mds.daemon"], "listen", lambda server, address, tls: server.listen(address))

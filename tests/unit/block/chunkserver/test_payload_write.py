@@ -13,6 +13,7 @@ import pytest
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE, ChunkFile
 from curve_storage.block.chunkserver.disk.payload_write import ChunkPayloadWrite
 from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.system import syscalls
 from curve_storage.units import BLOCK_SIZE, KiB
 
 LENGTH = 256 * KiB
@@ -67,7 +68,7 @@ def test_hole_in_a_preallocated_file_gets_space_before_it_takes_a_payload(
 
     copyset = parts.Disk(tmp_path / "data", files=20).create()
     with monkeypatch.context() as patch:
-        patch.setattr(os, "posix_fallocate", no_space)
+        patch.setattr(syscalls, "fallocate", no_space)
         file = place(parts, copyset, 1).file
         # This is what `cp` makes of a preallocated file.
         os.truncate(file, DATA_START)
@@ -76,7 +77,7 @@ def test_hole_in_a_preallocated_file_gets_space_before_it_takes_a_payload(
     assert place(parts, copyset, 3) is not None
     assert file.stat().st_blocks * 512 >= LENGTH
     # Another allocation would wait for that payload's direct write, on the event loop.
-    monkeypatch.setattr(os, "posix_fallocate", no_space)
+    monkeypatch.setattr(syscalls, "fallocate", no_space)
     assert place(parts, copyset, 4) is not None
 
 

@@ -28,6 +28,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import (
 )
 from curve_storage.consensus.api import Buffer
 from curve_storage.replica_server.disk.errors import data_lost
+from curve_storage.system import syscalls
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
@@ -46,7 +47,7 @@ class ChunkPayloadWrite:
         sync_directory: Set by the caller if the file is so new that `write` must also make its name durable.
 
     Raises:
-        OSError: The file cannot be opened, or there is no space.
+        OSError: The file cannot be opened, or no space can be allocated for it.
     """
 
     def __init__(self, file: Path, offset: int, data: Buffer) -> None:
@@ -71,7 +72,8 @@ class ChunkPayloadWrite:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.file))
         # An allocation makes the event loop wait for the file's O_DIRECT writes in progress, so do it only once.
         if has_holes:
-            os.posix_fallocate(self._handle.fd, 0, FILE_SIZE)
+            # Other payloads may be being written to the file, which `os.posix_fallocate` could corrupt.
+            syscalls.fallocate(self._handle.fd, 0, FILE_SIZE)
 
     def write(self) -> None:
         try:
