@@ -32,6 +32,7 @@ WRITERS: dict[str, set[str]] = {
         "Newest WAL segment",
         "Free WAL segment",
     },
+    "curve_storage/consensus/wal/direct_io.py": {"WAL record, hard state and segment header"},
     "curve_storage/consensus/host/incarnation.py": {"`incarnation`"},
     "curve_storage/coordination/fenced_store.py": {"MDS record in etcd"},
     "curve_storage/volumehost/state.py": {"`state.json` of a volume"},
