@@ -44,6 +44,7 @@ from curve_storage.fs.client.write_errors import WriteErrors
 from curve_storage.fs.protocol.model import MAX_JOURNALED_DATA, Inode, overlap
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
+from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.requests.slices import Allocate, GetSlices, SlicesReply
 from curve_storage.fuse.ops import Buffer
 from curve_storage.telemetry import logs
@@ -55,6 +56,7 @@ _SYNC_FLAGS: Final = os.O_DSYNC | os.O_DIRECT
 """The open flags that make a write synchronous."""
 _CAPABILITY: Final = b"security.capability"
 _NO_XATTR: Final = (errno.ENODATA,)
+_MISSING: Final = (errno.ENOENT, errno.ESTALE)
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 _log = logs.get("files")
@@ -383,6 +385,13 @@ class Filesystem:
         if ino in self.files:
             with self.using(ino) as file:
                 await file.flush()
+
+    async def flush_by_name(self, parent: int, name: bytes) -> None:
+        """Commit the staged writes of the file that a directory entry refers to, if there is such a file."""
+        if any(file.staging_files for file in self.files.values()):
+            reply = await self.metadata.query(parent, Lookup(parent, name), expected=_MISSING)
+            if reply.inode is not None:
+                await self.flush(reply.inode.ino)
 
     async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""

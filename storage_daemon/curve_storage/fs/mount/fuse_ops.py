@@ -223,6 +223,8 @@ class FilesystemOperations(Operations):
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
         linked = abi.LINK_IN.unpack_from(body)[0]
         name = _names(body, abi.LINK_IN.size)[0]
+        # As for a rename, the data must be stored before the name.
+        await self._files.flush(linked)
         caching = self._cache.begin(request)
         self._listings.forget(ino)
         inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
@@ -253,6 +255,11 @@ class FilesystemOperations(Operations):
         new_name = names[1]
         no_replace = bool(flags & abi.RENAME_NOREPLACE)
         exchange = bool(flags & abi.RENAME_EXCHANGE)
+        # The data must be stored before the name. Otherwise a failure of this node would leave an incomplete file in
+        # place of the old one. For the same reason, the rename fails if the data cannot be stored.
+        await self._files.flush_by_name(source, old_name)
+        if exchange:
+            await self._files.flush_by_name(target, new_name)
         command = Rename(source, old_name, target, new_name, self._files.now(), no_replace, exchange)
         self._listings.forget(source)
         self._listings.forget(target)

@@ -1,0 +1,68 @@
+"""A file's data is stored before a rename or a link gives it a new name, so that a node's failure cannot separate them."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import stat
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.attributes import PeekInode
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Lookup, Rename
+from curve_storage.fs.protocol.requests.slices import Write
+from curve_storage.fuse import abi
+from curve_storage.fuse.abi import Opcode
+from curve_storage.fuse.request import Request
+
+REQUESTS = {
+    "rename": (Opcode.RENAME, lambda _: abi.LINK_IN.pack(ROOT_INO) + b"file\0other\0"),
+    "exchange": (Opcode.RENAME2, lambda _: abi.RENAME2_IN.pack(ROOT_INO, abi.RENAME_EXCHANGE, 0) + b"other\0file\0"),
+    "link": (Opcode.LINK, lambda ino: abi.LINK_IN.pack(ino) + b"second\0"),
+}
+
+
+async def mount_with_staged_write(world: Any) -> Any:
+    mount = world.mount(1)
+    await mount.files.change_inode(ROOT_INO, CreateInode(ROOT_INO, b"other", stat.S_IFREG, 0, 0, 0, 1), 0)
+    await mount.open()
+    await mount.write(b"new")
+    assert mount.files.files[world.node].staging_files
+    return mount
+
+
+async def publish(world: Any, mount: Any, how: str) -> None:
+    opcode, body = REQUESTS[how]
+    request = Request(next(world.numbers), False, 0, 0, 0)
+    handler = mount.requests.handlers[opcode]
+    await asyncio.create_task(handler(mount.requests, request, ROOT_INO, memoryview(body(world.node))))
+
+
+@pytest.mark.parametrize("how", REQUESTS)
+async def test_data_is_stored_before_the_new_name(world: Any, how: str) -> None:
+    mount = await mount_with_staged_write(world)
+    sizes = []
+
+    async def record_size(command: Any) -> None:
+        if isinstance(command, (Rename, Link)):
+            sizes.append(world.query(RequestHeader(1, 1, 0), PeekInode(world.node)).inode.size)
+
+    mount.calls.before = record_size
+    await publish(world, mount, how)
+    assert sizes == [3]
+
+
+async def test_rename_fails_if_the_data_cannot_be_stored(world: Any) -> None:
+    mount = await mount_with_staged_write(world)
+
+    async def refuse_writes(command: Any) -> None:
+        if isinstance(command, Write):
+            raise OSError(errno.ENOSPC, "no space")
+
+    mount.calls.before = refuse_writes
+    with pytest.raises(OSError, match="no space"):
+        await publish(world, mount, "rename")
+    assert world.query(RequestHeader(1, 1, 0), Lookup(ROOT_INO, b"other")).inode.ino != world.node
