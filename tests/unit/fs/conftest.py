@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import os
 import stat
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -107,6 +107,7 @@ class Mount:
         partitions._sequences = defaultdict(SequenceAllocator)
         partitions.registration = None
         partitions._used = {ROOT_INO}
+        partitions._awaited_inos = Counter()
         directory = world.folder / f"mount{session}"
         clock = SystemClock()
         partitions.clock = clock

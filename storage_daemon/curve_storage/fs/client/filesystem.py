@@ -4,9 +4,10 @@ A write is normally *staged*: it is appended to a staging file on the node's dis
 *commits* it, which adds the written ranges (*slices*) to the inode at the metaserver. If the mount holds a lease on the
 inode, the commit first goes to a local *journal*, which is sent in the background.
 
-File content has close-to-open consistency: close flushes, and open checks whether the kernel's cached pages belong to
-the current version. A *handle* is the number by which the kernel refers to an open file. Methods raise OSError for
-errors that an application should see, and CurveError for all others.
+A commit returns only when the other mounts that have the file open have dropped their pages (see `page_cache`).
+
+A *handle* is the number by which the kernel refers to an open file. Methods raise OSError for errors that an
+application should see, and CurveError for all others.
 
 `metadata.calls.fatal_error` is set once this process has been stopped or fenced. The next data process then serves the
 unanswered requests, so this one must leave the staging files and the recorded errors as they are.
@@ -63,19 +64,25 @@ _log = logs.get("files")
 
 
 class OpenFileGuard:
-    """A context manager that keeps an `OpenFile` in `Filesystem.files` while a request uses it."""
+    """A context manager that keeps an `OpenFile` in `Filesystem.files` while a request uses it.
 
-    def __init__(self, filesystem: Filesystem, file: OpenFile) -> None:
+    With `is_change`, the request also counts in the file's `changes_in_progress`.
+    """
+
+    def __init__(self, filesystem: Filesystem, file: OpenFile, is_change: bool) -> None:
         self._filesystem = filesystem
         self._file = file
+        self._changes = 1 if is_change else 0
 
     def __enter__(self) -> OpenFile:
         self._file.users += 1
+        self._file.changes_in_progress += self._changes
         return self._file
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         file = self._file
         file.users -= 1
+        file.changes_in_progress -= self._changes
         if not (file.users or file.staging_files or file.ino in self._filesystem.handles.by_inode):
             del self._filesystem.files[file.ino]
             self._filesystem.objects.downloads.cancel(file.ino)
@@ -111,7 +118,7 @@ class Filesystem:
         self.handles = HandleTable(directory / "handles")
         self.files: dict[int, OpenFile] = {}
         self._tasks = TaskSet()
-        self.pages = PageCache(self.files, self.handles, self._tasks)
+        self.pages = PageCache(self.files, self.handles, metadata, self._tasks)
         self.unlinked = UnlinkedFiles(self.handles, metadata)
         self._write_errors = WriteErrors(self.handles, metadata)
         self.delegated_lock_requests = 0
@@ -126,6 +133,8 @@ class Filesystem:
         self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
         for ino, staging_files in staging.load_all(self._staged, objects.stores.get_cipher()).items():
             self._get_open_file(ino).staging_files = staging_files
+        for ino in self.handles.by_inode:
+            self._get_open_file(ino)
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
 
     @property
@@ -195,7 +204,7 @@ class Filesystem:
 
     async def flush_and_execute(self, request_id: int, command: SetAttributes | Allocate) -> Inode:
         """Commit a file's staged writes, then run a command that changes its attributes or allocates a range of it."""
-        with self.using(command.ino) as file:
+        with self.using(command.ino, is_change=True) as file:
             inode = await file.flush_and_execute(request_id, command)
         if isinstance(command, SetAttributes) and command.size is not None:
             file.kernel_view.size = inode.size
@@ -221,19 +230,20 @@ class Filesystem:
         """
         slices: SlicesReply | None = None
         is_small = 0 < likely_size <= _MAX_PRELOADED_SIZE
-        if is_small and flags & os.O_ACCMODE == os.O_RDONLY and not self.pages.is_cached(ino):
-            slices = await self.metadata.query(ino, GetSlices(ino, 0))
-            inode = self.local_view(slices.inode)
-        else:
-            # `uncached` says that the kernel will not cache these attributes, which the reply to an open lacks.
-            inode = await self.query_inode(ino, GetInode(ino, uncached=True))
-        # A negative time means that garbage collection has begun to remove the file.
-        if inode.last_open_time < 0 and ino not in self.handles.by_inode:
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-        keep_pages = self.pages.keep_if_current(inode)
-        handle = self.add_handle(request_id, inode, flags)
-        if slices is not None:
-            self.files[ino].content.preload(slices)
+        # With the file in `files`, an invalidation that overtakes the reply updates what `local_view` returns.
+        with self.using(ino) as file:
+            # Either query makes the leader send invalidations of the file until a poll has reported it as open.
+            if is_small and flags & os.O_ACCMODE == os.O_RDONLY and not self.pages.is_cached(ino):
+                slices = await self.metadata.query(ino, GetSlices(ino, 0))
+                inode = self.local_view(slices.inode)
+            else:
+                inode = await self.query_inode(ino, GetInode(ino))
+            # A negative time means that garbage collection has begun to remove the file.
+            if inode.last_open_time < 0 and ino not in self.handles.by_inode:
+                raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+            handle, keep_pages = self.add_handle(request_id, inode, flags)
+            if slices is not None:
+                file.content.preload(slices)
         return handle, keep_pages
 
     def prefetch(self, files: list[SlicesReply]) -> None:
@@ -246,17 +256,22 @@ class Filesystem:
                     if each.length <= MAX_JOURNALED_DATA:
                         self.objects.downloads.prefetch(ino, each)
 
-    def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
-        """Record an open file and return its handle. A resent request gets the same handle."""
+    def add_handle(self, request_id: int, inode: Inode, flags: int) -> tuple[int, bool]:
+        """Record an open file, and return its handle and whether the kernel may keep its cached pages.
+
+        A resent request gets the same handle.
+        """
         handle = encode_handle(request_id, flags)
-        self.handles.on_open(inode.ino, handle)
+        with self.using(inode.ino) as file:
+            keep_pages = self.pages.before_open(file, inode)
+            self.handles.on_open(inode.ino, handle)
         self._invalidate_blocks(inode, handle)
-        file = self._get_open_file(inode.ino)
         # With staged writes, `inode` is the local view, which must not be mistaken for the committed state.
         if not file.staging_files:
             file.content.update_inode(inode)
-        self.pages.on_opened(file, inode, handle)
-        return handle
+        # Under a lease, no request has reached the leader, which must nevertheless learn that the file is open.
+        self.metadata.watch_partition(inode.ino)
+        return handle, keep_pages
 
     def _invalidate_blocks(self, inode: Inode, handle: int) -> None:
         """Invalidate a file's attributes in the kernel if opening or closing this handle changes `st_blocks`.
@@ -285,7 +300,7 @@ class Filesystem:
         """
         # The handle is writing again, so its next fsync need not repeat an error that it has already reported.
         self.handles.clear_reported(ino, handle)
-        with self.using(ino) as file:
+        with self.using(ino, is_change=True) as file:
             # Wait if the quota directory produces garbage faster than it is freed. This may fail with ENOSPC, except
             # for a mapping, whose data the application has already written.
             await self._budgets.take(await file.content.get_inode(), len(data), may_refuse=handle != 0)
@@ -338,7 +353,7 @@ class Filesystem:
             failure = error
         if self.metadata.calls.fatal_error is None:
             self.handles.record_error(ino, errno_of(failure))
-            with self.using(ino) as file:
+            with self.using(ino, is_change=True) as file:
                 await file.set_write_error(errno_of(failure))
         raise failure
 
@@ -361,7 +376,7 @@ class Filesystem:
 
     async def drop_privileges(self, ino: int) -> None:
         """Clear setuid and setgid before a write by an unprivileged user. See `Inode.mode_without_setid`."""
-        with self.using(ino) as file:
+        with self.using(ino, is_change=True) as file:
             inode = await file.content.get_inode()
             if inode.mode_without_setid != inode.mode:
                 await file.flush_and_execute(0, SetAttributes(ino, self.now(), drop_setid=True))
@@ -373,7 +388,7 @@ class Filesystem:
         The kernel does this only for writes through its page cache, and does not notice capabilities that another mount
         has set.
         """
-        with self.using(ino) as file:
+        with self.using(ino, is_change=True) as file:
             inode = await file.content.get_inode()
             if inode.xattr_list_size and file.capabilities_checked_at != inode.change:
                 if await self.get_xattr(ino, _CAPABILITY) is not None:
@@ -437,18 +452,14 @@ class Filesystem:
         """Close a handle. Flush first, because writes through a memory mapping may still be staged."""
         with self.using(ino) as file:
             is_last_handle = self.handles.by_inode.get(ino, {}).keys() <= {handle}
-            try:
-                # Closing a read-only handle does not wait for the writes of other handles that are still open.
-                if is_last_handle or may_write(handle):
-                    await self._flush_quietly(file)
-            finally:
-                # The file version that the kernel's cached pages have. It decides whether the next open keeps them.
-                page_version = file.kernel_view.page_versions.pop(handle, None)
+            # Closing a read-only handle does not wait for the writes of other handles that are still open.
+            if is_last_handle or may_write(handle):
+                await self._flush_quietly(file)
             self.handles.on_release(ino, handle)
             if file.content.inode is not None:
                 self._invalidate_blocks(file.content.inode, handle)
-            if page_version is not None:
-                self.pages.on_released(ino, page_version)
+            if ino not in self.handles.by_inode:
+                self.pages.on_closed(file)
         await self.unlinked.uncharge_if_closed(ino)
 
     def on_forgotten(self, ino: int) -> None:
@@ -477,9 +488,16 @@ class Filesystem:
 
     async def refresh_after_lock(self, inode: Inode | None) -> None:
         """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes."""
-        inode = self.local_view(inode)
+        assert inode is not None
         with self.using(inode.ino) as file:
-            await self.pages.refresh_after_lock(file, inode)
+            self.local_view(inode)
+            await self.pages.update(file)
+
+    async def revalidate(self, ino: int) -> None:
+        """Drop the outdated pages of a file that another mount may have changed. See `PageCache.revalidate`."""
+        if ino in self.files:
+            with self.using(ino) as file:
+                await self.pages.revalidate(file)
 
     # ---- Background work
 
@@ -533,9 +551,9 @@ class Filesystem:
         if self.cache is not None:
             self.cache.stop()
 
-    def using(self, ino: int) -> OpenFileGuard:
+    def using(self, ino: int, *, is_change: bool = False) -> OpenFileGuard:
         """Return a context manager that provides the `OpenFile` of an inode, creating it if necessary."""
-        return OpenFileGuard(self, self._get_open_file(ino))
+        return OpenFileGuard(self, self._get_open_file(ino), is_change)
 
     def _get_open_file(self, ino: int) -> OpenFile:
         file = self.files.get(ino)

@@ -1,61 +1,51 @@
-"""Record what the kernel knows of one open file, in order to tell when its cached pages are outdated.
+"""Record which content of one open file the kernel has, in order to tell when its cached pages are outdated.
 
 The kernel knows nothing of other mounts. `Inode.version` counts the changes of a file's content, so a version that the
-kernel has neither fetched nor written itself is another mount's change. For example:
+kernel has not written itself is another mount's change. For example:
 
-    Event                                   Inode.version   fetched_version   known_version
-    The kernel fetches the attributes.      4               4                 4
-    It writes, and the write is committed.  5               4                 5
-    Another mount writes.                   6               4                 5
+    Event                                   Inode.version   KernelView.version
+    The file is opened.                     4               4
+    It writes, and the write is committed.  5               5
+    Another mount writes.                   6               5
+    The pages are dropped.                  6               6
 """
 
 from __future__ import annotations
 
-from curve_storage.fs.protocol.model import Inode
+import asyncio
+from typing import Final
+
+UNKNOWN_VERSION: Final = -1
 
 
 class KernelView:
-    """What the kernel knows of one open file.
+    """What the kernel has cached of one open file.
 
     Attributes:
-        page_versions: For each open handle, the version that the cached pages are known to have. It decides whether
-            the pages survive the taking of a lock, and whether the next open keeps them.
-        size: The file size up to which the cached pages hold content, and not the zero padding of the last page.
-        fetched_mtime: The mtime in the attributes that the kernel has last fetched.
-        fetched_version: The version in those attributes.
-        known_version: The last version that the kernel has learned of from an open, GETATTR, SETATTR or its own write.
+        version: The version of the content in the cached pages, as soon as `drop` has finished.
+        size: The file size that the kernel has last been given.
+        is_initialized: Whether the kernel has certainly dropped any older pages from before the file was opened. It
+            does that at some time after the reply to the open.
+        drop: The task that drops the pages last, until it has finished.
+        is_drop_queued: Whether that task has yet to begin, so that it also covers a further change.
     """
 
     def __init__(self) -> None:
-        self.page_versions: dict[int, int] = {}
+        self.version: int = UNKNOWN_VERSION
         self.size = 0
-        self.fetched_mtime = 0
-        self.fetched_version = 0
-        self.known_version = -1
-
-    def on_fetched(self, inode: Inode) -> None:
-        """Record that the kernel gets these attributes."""
-        self.size = inode.size
-        self.fetched_mtime = inode.mtime
-        self.fetched_version = inode.version
+        self.is_initialized = False
+        self.drop: asyncio.Task[None] | None = None
+        self.is_drop_queued = False
 
     def on_own_change(self, version: int) -> None:
         """Record that a change that the kernel's pages already include has created this version.
 
-        The recorded versions advance only from the one just before. If another mount has made a change in between, they
-        stay behind, so that the pages are later found to be outdated.
+        The recorded version advances only from the one just before. If another mount has made a change in between, it
+        stays behind, so that the pages are later found to be outdated.
         """
-        if self.known_version == version - 1:
-            self.known_version = version
-        for handle, page_version in self.page_versions.items():
-            if page_version == version - 1:
-                self.page_versions[handle] = version
-
-    def would_miss_change(self, inode: Inode) -> bool:
-        """Return whether another mount has changed the content, but neither the size nor the mtime shows that."""
-        is_changed = inode.version not in (self.fetched_version, self.known_version)
-        return is_changed and inode.size == self.size and inode.mtime == self.fetched_mtime
+        if self.version == version - 1 != UNKNOWN_VERSION:
+            self.version = version
 
     def has_pages_of(self, version: int) -> bool:
-        """Return whether the cached pages are known to have exactly this version, for every handle."""
-        return set(self.page_versions.values()) == {version}
+        """Return whether all cached pages are known to have exactly this version."""
+        return self.is_initialized and self.version == version and self.drop is None

@@ -76,6 +76,8 @@ class OpenFile:
 
     Attributes:
         users: The number of requests that are using this object.
+        changes_in_progress: The number of writes, truncations and similar requests among them. The kernel cannot drop
+            the file's pages until they have been answered.
         staged_since: The monotonic time of the oldest staged write.
         capabilities_checked_at: The inode's `change` counter when the file was last checked for Linux file
             capabilities, which a write must remove.
@@ -100,6 +102,7 @@ class OpenFile:
         self.content = ContentReader(ino, metadata, objects)
         self.staging_files: list[StagingFile] = []
         self.users = 0
+        self.changes_in_progress = 0
         self.staged_since = 0.0
         self.capabilities_checked_at = -1
         self.kernel_view = KernelView()
@@ -476,8 +479,6 @@ class OpenFile:
 
     def _discard(self) -> None:
         self._current = None
-        # The kernel's pages contain the dropped writes, so they match no committed version.
-        self.kernel_view.page_versions.clear()
         while self.staging_files:
             self.staging_files.pop().remove()
 

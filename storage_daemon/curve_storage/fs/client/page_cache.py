@@ -1,8 +1,14 @@
-"""Make the kernel drop its cached pages of a file when they are outdated.
+"""Make the kernel drop its cached pages of a file when they are outdated, and keep them otherwise.
 
-The kernel does that by itself only when it fetches attributes with another size or mtime. This module covers the other
-cases, by comparing `Inode.version`, which counts the changes of a file's content, with what the kernel has seen. While
-a file is open, that is recorded in its `kernel_view`. Afterwards only the version of its pages is remembered.
+There is one rule: the pages are dropped when the mount learns of an `Inode.version` that the kernel has not written
+itself. While a file is open, the version of its pages is in its `kernel_view`. Afterwards it is remembered for the next
+open. The mount learns of a new version in two ways:
+
+- The leader sends an invalidation for every change of an open file, and delays the change until `revalidate` has
+  returned. This covers sendfile(2) and memory mappings, for which the kernel never asks the mount.
+- Before a read(2), the kernel asks for the attributes if they have expired or were invalidated. `drop_if_stale` delays
+  that reply. This covers read(2) even if the mount was frozen or cut off from the leader, or could not wait for the
+  kernel in `revalidate`.
 
 The kernel pads the last page of a file with zeros. If the file grows while that page is cached, readers get the padding
 as content. The pages must therefore be dropped before the kernel learns of a larger size that it did not write itself.
@@ -15,16 +21,25 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final, Protocol
 
 from curve_storage.aio.tasks import TaskSet
+from curve_storage.errors import CurveError
 from curve_storage.fs.client.handle_bits import uses_page_cache
 from curve_storage.fs.client.handles import HandleTable
+from curve_storage.fs.client.kernel_view import UNKNOWN_VERSION
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.protocol.requests.attributes import GetInode
 
 MAX_REMEMBERED_FILES: Final = 16384
 """The maximum number of closed files about which a mount remembers something."""
+MAX_REVALIDATION_SECONDS: Final = 5.0
+"""Seconds for which another mount's change waits for the kernel to drop a file's pages."""
+_CHECK_SECONDS: Final = 0.002
+"""Seconds between two checks of whether a revalidation may be waiting for the change that waits for it."""
 
 
 class KernelNotifier(Protocol):
@@ -50,12 +65,15 @@ class PageCache:
 
     kernel: KernelNotifier
 
-    def __init__(self, files: dict[int, OpenFile], handles: HandleTable, tasks: TaskSet) -> None:
+    def __init__(
+        self, files: dict[int, OpenFile], handles: HandleTable, metadata: MetadataClient, tasks: TaskSet
+    ) -> None:
         self._files = files
         self._handles = handles
+        self._metadata = metadata
         self._tasks = tasks
         self._released_versions: OrderedDict[int, int] = OrderedDict()
-        """For each file of which a handle has been released, the version of its cached pages. The oldest is first."""
+        """For each file that was open and is now closed, the version of its cached pages. The oldest is first."""
         self._executor = ThreadPoolExecutor(thread_name_prefix="pages")
         """Threads for invalidating pages.
 
@@ -66,31 +84,33 @@ class PageCache:
     # ---- Opening and closing
 
     def is_cached(self, ino: int) -> bool:
-        """Return whether the kernel probably has pages of a file from an earlier open."""
-        return ino in self._released_versions
+        """Return whether the kernel probably has pages of a file."""
+        return ino in self._released_versions or ino in self._handles.by_inode
 
-    def keep_if_current(self, inode: Inode) -> bool:
-        """Return whether the kernel may keep its pages of a file that is being opened. If not, it will drop them."""
-        if self._released_versions.get(inode.ino) == inode.version:
-            return True
-        self.forget(inode.ino)
-        return False
+    def before_open(self, file: OpenFile, inode: Inode) -> bool:
+        """Return whether the kernel may keep its pages of a file that is being opened. If not, it will drop them.
 
-    def on_opened(self, file: OpenFile, inode: Inode, handle: int) -> None:
-        """Record the version of the pages for a handle that has just been added to the handle table."""
+        Call it before the handle is added to the handle table.
+        """
         view = file.kernel_view
-        view.page_versions[handle] = inode.version
-        is_first_handle = len(self._handles.by_inode[inode.ino]) == 1
-        if is_first_handle:
-            view.on_fetched(inode)
-            view.known_version = inode.version
+        if inode.ino not in self._handles.by_inode:
+            view.is_initialized = self._released_versions.pop(inode.ino, None) == inode.version
+            view.version = inode.version
+            view.size = inode.size
+        return view.has_pages_of(inode.version)
 
-    def on_released(self, ino: int, page_version: int) -> None:
-        """Remember the version of a file's pages for the next open."""
-        self.forget(ino)
-        self._released_versions[ino] = page_version
-        if len(self._released_versions) > MAX_REMEMBERED_FILES:
-            self._released_versions.popitem(last=False)
+    def on_used(self, ino: int, handle: int) -> None:
+        """Record a read or write through a handle, which shows that the kernel has finished opening it."""
+        if uses_page_cache(handle) and (file := self._files.get(ino)) is not None:
+            file.kernel_view.is_initialized = True
+
+    def on_closed(self, file: OpenFile) -> None:
+        """Remember the version of a file's pages for the next open, after its last handle has been released."""
+        view = file.kernel_view
+        if view.has_pages_of(view.version):
+            self._released_versions[file.ino] = view.version
+            if len(self._released_versions) > MAX_REMEMBERED_FILES:
+                self._released_versions.popitem(last=False)
 
     def forget(self, ino: int) -> None:
         """Forget the version of a file's pages, so that the next open does not keep them."""
@@ -98,72 +118,111 @@ class PageCache:
 
     # ---- Changes by other mounts
 
-    async def drop_if_stale(self, inode: Inode) -> None:
-        """Drop the pages of an open file if the kernel would do so too late or not at all.
+    async def revalidate(self, file: OpenFile) -> None:
+        """Fetch a file's inode, and drop its pages if they are outdated. Another mount's change may wait for this.
 
-        Call it before the kernel gets the attributes in `inode`.
-
-            Too late:    The file has grown. The kernel raises the size first, and drops the padded page afterwards.
-            Not at all:  The content has changed, but the size is the same and the writer has restored the mtime.
+        The work continues in the background if waiting for it could deadlock. The kernel cannot drop a page while a
+        request uses it, and that request may in turn be waiting for the other mount: a change for that mount's
+        acknowledgement, and any request for its lease.
         """
-        file = self._files.get(inode.ino)
-        if file is None:
-            return
+        now = self._metadata.clock.monotonic
+        deadline = now() + MAX_REVALIDATION_SECONDS
+        task = self._tasks.spawn(self._fetch_and_update(file))
+        while not (task.done() or file.changes_in_progress or self._metadata.is_waiting_for_lease(file.ino)):
+            if now() >= deadline:
+                return
+            await asyncio.wait([task], timeout=_CHECK_SECONDS)
+
+    async def _fetch_and_update(self, file: OpenFile) -> None:
+        # Garbage collection may have removed the file, or the mount may have ended.
+        with suppress(OSError, CurveError):
+            file.content.update_inode((await self._metadata.query(file.ino, GetInode(file.ino))).inode)
+            await self.update(file)
+
+    async def update(self, file: OpenFile) -> None:
+        """Wait until the kernel has no pages of an open file that are older than its newest known inode."""
         view = file.kernel_view
-        if inode.size > view.size and self._has_caching_handle(inode.ino):
-            await asyncio.get_running_loop().run_in_executor(self._executor, self._drop_and_extend, inode)
-        elif view.would_miss_change(inode) and self._has_caching_handle(inode.ino):
-            await self._drop_pages(inode.ino)
-        view.on_fetched(inode)
+        if self._is_stale(file):
+            view.version = file.content.known_inode().version
+            if not view.is_drop_queued:
+                view.is_drop_queued = True
+                view.drop = self._tasks.spawn(self._drop_after(file, view.drop))
+        if view.drop is not None:
+            await asyncio.shield(view.drop)
 
-    def _drop_and_extend(self, inode: Inode) -> None:
-        self.kernel.invalidate_pages(inode.ino)
-        # Dropping the pages makes the kernel discard the reply that carries the new size, so send the size separately.
-        self.kernel.extend_size(inode.ino, inode.size)
-        # A local truncation may have overtaken this size, so the kernel must not cache it.
-        self.kernel.invalidate_attributes(inode.ino)
-
-    def announce_version(self, inode: Inode) -> bool:
-        """Record that the kernel is about to get `inode` in a reply to GETATTR or SETATTR.
-
-        Returns whether the file is open here and the version is new to the kernel, so that another mount has made it.
-        """
-        file = self._files.get(inode.ino)
-        if file is None or file.kernel_view.known_version == inode.version:
+    def _is_stale(self, file: OpenFile) -> bool:
+        if file.ino not in self._handles.by_inode:
             return False
-        file.kernel_view.known_version = inode.version
-        return True
-
-    async def refresh_after_lock(self, file: OpenFile, inode: Inode) -> None:
-        """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes."""
+        inode = file.local_view(file.content.known_inode())
         view = file.kernel_view
-        if view.has_pages_of(inode.version):
-            return
-        has_grown = inode.size > view.size
-        await asyncio.get_running_loop().run_in_executor(self._executor, self._drop_for_lock, inode, has_grown)
-        view.page_versions = dict.fromkeys(self._handles.by_inode.get(inode.ino, ()), inode.version)
-        # A local truncation may have overtaken the size.
-        self.kernel.invalidate_attributes(inode.ino)
+        # A write that bypasses the page cache raises the size without creating a version until it is committed.
+        return inode.version != view.version or (inode.size > view.size and self._has_caching_handle(file.ino))
 
-    def _drop_for_lock(self, inode: Inode, has_grown: bool) -> None:
-        self.kernel.invalidate_pages(inode.ino)
-        # A write with RWF_APPEND starts at the size that the kernel has cached, even if that size has expired.
-        if has_grown:
-            self.kernel.extend_size(inode.ino, inode.size)
+    async def _drop_after(self, file: OpenFile, earlier: asyncio.Task[None] | None) -> None:
+        """Drop a file's pages and raise its size in the kernel, after an earlier drop that may have missed a change."""
+        view = file.kernel_view
+        if earlier is not None:
+            await asyncio.wait([earlier])
+        view.is_drop_queued = False
+        size = file.local_view(file.content.known_inode()).size
+        view.size = max(view.size, size)
+        try:
+            await asyncio.get_running_loop().run_in_executor(self._executor, self._drop_and_extend, file.ino, size)
+        except OSError:
+            view.version = UNKNOWN_VERSION
+            raise
+        finally:
+            if view.drop is asyncio.current_task():
+                view.drop = None
+
+    def _drop_and_extend(self, ino: int, size: int) -> None:
+        self.kernel.invalidate_pages(ino)
+        # Dropping the pages makes the kernel discard a reply that carries the new size. Also, sendfile(2) and
+        # RWF_APPEND use the size that the kernel has cached, even if it has expired.
+        if size:
+            self.kernel.extend_size(ino, size)
+            # A local truncation may have overtaken this size, so the kernel must not cache it.
+            self.kernel.invalidate_attributes(ino)
+
+    async def drop_if_stale(self, inode: Inode) -> None:
+        """Drop the outdated pages of an open file, before the kernel gets the attributes in `inode`.
+
+        The kernel would drop them by itself if the size or mtime has changed. But it stores the attributes first, and a
+        second reader in between would find nothing changed and use the old pages.
+        """
+        file = self._files.get(inode.ino)
+        if file is None or file.content.inode is None:
+            return
+        view = file.kernel_view
+        if inode.size >= view.size:
+            await self.update(file)
+        else:
+            # Only this reply can give the kernel a smaller size, and a drop would make it discard the reply.
+            view.size = inode.size
+
+    def is_current(self, ino: int) -> bool:
+        """Return whether the kernel has no pages of an open file that are known to be outdated."""
+        file = self._files.get(ino)
+        return file is None or (file.kernel_view.drop is None and not self._is_stale(file))
 
     # ---- Writes of this mount
 
     async def after_write(self, ino: int, handle: int, end: int) -> None:
         """Account for a write that ends at the file offset `end`. Call it before the reply, which raises the size."""
+        file = self._files.get(ino)
+        if file is None:
+            return
+        view = file.kernel_view
         if uses_page_cache(handle):
             # The pages include this write. It also keeps one of them locked, so dropping them would deadlock.
-            if (file := self._files.get(ino)) is not None:
-                file.kernel_view.size = max(file.kernel_view.size, end)
-            return
-        # The write has bypassed the pages that other handles have cached.
-        self.forget(ino)
-        if self._has_caching_handle(ino):
+            view.is_initialized = True
+            view.size = max(view.size, end)
+        elif self._has_caching_handle(ino):
+            # The write has bypassed the pages that other handles have cached.
             await self._drop_pages(ino)
+        else:
+            # There may be pages from an earlier open, which the next open must not keep.
+            view.is_initialized = False
 
     def discard(self, ino: int) -> None:
         """Drop a file's pages, because they contain data of a write that failed.
@@ -172,7 +231,7 @@ class PageCache:
         """
         self.forget(ino)
         if (file := self._files.get(ino)) is not None:
-            file.kernel_view.page_versions.clear()
+            file.kernel_view.version = UNKNOWN_VERSION
         self._tasks.spawn(self._drop_pages(ino))
 
     def _has_caching_handle(self, ino: int) -> bool:

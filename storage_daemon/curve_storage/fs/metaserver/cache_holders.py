@@ -1,4 +1,4 @@
-"""Delay the reply to a change until no other mount's kernel can use the old names and attributes.
+"""Delay the reply to a change until no other mount's kernel can use the old names, attributes and pages.
 
 A mount, identified by its *session* ID, *holds* an inode for HOLD_SECONDS after the leader has sent it. That is the
 time for which a kernel may cache a reply, plus a margin. When a command changes the inode:
@@ -16,6 +16,10 @@ runs, which can take seconds on a busy node. A poll therefore also lists two kin
 
 For example, a mount receives invalidation 7 for inode A, 8 for B, and 9 for A and C. Its next poll has the number 9 and
 lists A as unfinished. That acknowledges only 8, and the commands behind 7 and 9 keep waiting.
+
+The pages of a file have no timeout. A mount therefore also reports the files that it has open, and holds them for as
+long as it keeps polling. If there is a *gap* in which it may have missed a change, the next reply says so, and the
+mount checks all of these files.
 
 Nothing is replicated. For its first HOLD_SECONDS, a new leader assumes that the mounts hold everything. That covers all
 replies of its predecessor, because a mount counts their lifetime from before it sent the request.
@@ -74,6 +78,23 @@ class _Invalidation:
     waiting: list[Callable[[], None]]
 
 
+class _OpenFiles:
+    """The files that one mount has reported as open.
+
+    Attributes:
+        number: Identifies this list, so that the mount need not repeat it. It is 0 if the mount has missed a change.
+        until: The monotonic time until which the mount holds these files.
+    """
+
+    def __init__(self) -> None:
+        self.inos: frozenset[int] = frozenset()
+        self.number = 0
+        self.until = 0.0
+
+    def has_any(self, inos: Collection[int], now: float) -> bool:
+        return now < self.until and not self.inos.isdisjoint(inos)
+
+
 class _Holder:
     """What one mount's kernel may have cached. An inode moves from `cached` to `invalidations` when it changes.
 
@@ -85,6 +106,7 @@ class _Holder:
     def __init__(self) -> None:
         self.until = 0.0
         self.cached = CachedInodes()
+        self.open = _OpenFiles()
         self.invalidations: dict[int, _Invalidation] = {}
         self._last_invalidation_of: dict[int, int] = {}
         """For each inode in `invalidations`, the number of the last one that has it."""
@@ -97,6 +119,8 @@ class _Holder:
         """
         if now >= self.until:
             return False
+        if self.open.has_any(change.inos, now):
+            return True
         return not self._last_invalidation_of.keys().isdisjoint(change.inos) or self.cached.is_affected(change, now)
 
     def invalidations_from(self, sender: int) -> list[_Invalidation]:
@@ -117,11 +141,18 @@ class _Holder:
 
 
 class _Poll(NamedTuple):
-    """A mount's open long poll. `received` is the number of the last invalidation that the mount already has."""
+    """A mount's open long poll.
+
+    Attributes:
+        received: The number of the last invalidation that the mount already has.
+        open_list, has_gap: What the reply says about the mount's open files.
+    """
 
     answer: PollCallback
     timer: asyncio.TimerHandle
     received: int
+    open_list: int
+    has_gap: bool
 
 
 class _Countdown:
@@ -167,6 +198,7 @@ class CacheHolders:
         self._holders: dict[int, _Holder] = {}
         self._polls: dict[int, _Poll] = {}
         self._last_number = 0
+        self._last_open_list = 0
 
     # ---- Replies and commands
 
@@ -252,6 +284,7 @@ class CacheHolders:
         """
         # The numbers of another leader's invalidations mean nothing here.
         received = query.number if query.term == self._term else 0
+        open_list, has_gap = self._hold_open_files(session, query)
         # Both branches renew all holds of the mount, so the first also covers its unfinished invalidations.
         if query.late:
             self._hold(session, query.late)
@@ -265,9 +298,28 @@ class CacheHolders:
         self._answer_poll(session)
         timeout = _UNFINISHED_POLL_TIMEOUT if query.unfinished else POLL_TIMEOUT
         timer = asyncio.get_running_loop().call_later(timeout, self._answer_poll, session)
-        self._polls[session] = _Poll(answer, timer, received)
-        if holder is not None and any(number > received for number in holder.invalidations):
+        self._polls[session] = _Poll(answer, timer, received, open_list, has_gap)
+        if has_gap or (holder is not None and any(number > received for number in holder.invalidations)):
             self._answer_poll(session)
+
+    def _hold_open_files(self, session: int, query: WatchInvalidations) -> tuple[int, bool]:
+        """Renew or replace a mount's list of open files. Return the list's number, and whether there was a gap."""
+        if not query.open_list and query.open_inos is None:
+            return 0, False
+        holder = self._hold(session, inos=())
+        files = holder.open
+        is_held = self._now() < files.until
+        has_gap = not (is_held and query.term == self._term and query.open_list == files.number != 0)
+        if query.open_inos is not None:
+            # After a gap this may be a delayed duplicate, which must not remove the files of a newer list.
+            files.inos = files.inos.union(query.open_inos) if has_gap and is_held else frozenset(query.open_inos)
+            self._last_open_list += 1
+            files.number = self._last_open_list
+        elif has_gap:
+            # The mount must send its list again.
+            return 0, True
+        files.until = holder.until
+        return files.number, has_gap
 
     def _acknowledge(self, holder: _Holder, query: WatchInvalidations) -> None:
         """Finish the invalidations up to `query.number`, except those of inodes that the mount is still working on."""
@@ -329,6 +381,8 @@ class CacheHolders:
         invalidation = holder.pop(number)
         invalidation.timer.cancel()
         self._counts[outcome] += 1
+        if outcome == "expired":
+            holder.open.number = 0
         for callback in invalidation.waiting:
             callback()
 
@@ -336,9 +390,9 @@ class CacheHolders:
         """End a mount's long poll, if it has one, with the invalidations that it has not received."""
         if session not in self._polls:
             return
-        answer, timer, received = self._polls.pop(session)
+        answer, timer, received, open_list, has_gap = self._polls.pop(session)
         timer.cancel()
-        reply = InvalidationsReply(term=self._term)
+        reply = InvalidationsReply(term=self._term, open_list=open_list, has_gap=has_gap)
         holder = self._holders.get(session)
         for invalidation in holder.invalidations.values() if holder is not None else ():
             if invalidation.number <= received:

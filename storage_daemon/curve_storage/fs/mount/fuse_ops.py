@@ -25,8 +25,6 @@ import stat
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.handle_bits import bypasses_cache, may_write
 from curve_storage.fs.client.locks import LockManager
@@ -90,7 +88,8 @@ def _time(seconds: int, nanoseconds: int) -> int:
 class FilesystemOperations(Operations):
     """The FUSE request handlers of a file system mount. `granted` holds the flags that FUSE_INIT has negotiated."""
 
-    # AUTO_INVAL_DATA makes the kernel drop the pages of a file when its mtime changes, as other mounts can cause.
+    # AUTO_INVAL_DATA makes the kernel check the attributes before each read(2). Without it, the kernel would go on
+    # reading outdated pages while this process is frozen or being replaced.
     init_flags = (handshake.DEFAULT_INIT_FLAGS & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP
@@ -217,7 +216,7 @@ class FilesystemOperations(Operations):
         return replies.entry(inode, 0.0, 0.0, links=1) + opened
 
     def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
-        handle = self._files.add_handle(request.fuse_request_id, inode, flags)
+        handle, _ = self._files.add_handle(request.fuse_request_id, inode, flags)
         return _encode_open_reply(handle, flags, keep_pages=False)
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -286,15 +285,7 @@ class FilesystemOperations(Operations):
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
         await self._files.pages.drop_if_stale(inode)
-        # This is true only for the first reply that tells the kernel of another mount's write to an open file.
-        is_changed_by_other_mount = self._files.pages.announce_version(inode)
-        # That reply must not be cacheable, or it could be lost:
-        # 1. This mount sends it, and records that the kernel may have cached the inode.
-        # 2. The other mount writes again, so this mount invalidates the inode. It first waits for the kernel to
-        #    process the reply, but can only infer that moment.
-        # 3. If the invalidation comes first, the kernel discards the reply, and reads on with its old size and pages.
-        # This mount invalidates only what the kernel may have cached, so an uncacheable reply does not lead to step 2.
-        if is_changed_by_other_mount or not may_cache:
+        if not may_cache:
             caching.is_cacheable = False
         return self._replies.attributes(inode, caching, is_getattr=True)
 
@@ -320,11 +311,8 @@ class FilesystemOperations(Operations):
             mtime=now if valid & _MTIME_NOW else mtime,
         )
         inode = await self._files.flush_and_execute(request.fuse_request_id, command)
-        if self._files.pages.announce_version(inode):
-            # Another mount has written to the file. The kernel drops its pages when it sees the mtime change, but from
-            # this reply it would adopt the new mtime and keep them. Report a slightly wrong mtime that it may not
-            # cache. It then asks again before the next read, sees a change, and drops the pages.
-            inode = replace(inode, mtime=inode.mtime - 1)
+        # Dropping outdated pages here could deadlock with a truncation. Leave it to the GETATTR before the next read.
+        if not self._files.pages.is_current(ino):
             caching.is_cacheable = False
         return self._replies.attributes(inode, caching, is_getattr=False)
 
@@ -342,6 +330,7 @@ class FilesystemOperations(Operations):
         return _encode_open_reply(handle, flags, keep_pages=keep_pages)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
+        self._files.pages.on_used(inode, handle)
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:

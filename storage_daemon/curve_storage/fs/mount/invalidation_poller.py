@@ -2,12 +2,16 @@
 
 The leader of a partition delays its reply to a change until every mount that may have cached the inode has acknowledged
 an *invalidation*. A mount gets those through a long poll, which it keeps open only while its kernel may cache something
-from that partition: until HOLD_SECONDS after its last request there. The leader numbers its invalidations, and each
-poll acknowledges those that have been received, except for the inodes that it lists as unfinished:
+from that partition: while a file is open there, and until HOLD_SECONDS after its last request. The leader numbers its
+invalidations, and each poll acknowledges those that have been received, except for the inodes that it lists as
+unfinished:
 
     Poll    number=0                    Reply    number=1, attributes=[7, 8]
     Poll    number=1, unfinished=[8]    The change of inode 7 can complete.
     Poll    number=1                    The change of inode 8 can complete.
+
+A poll also has the list of open files if that has changed. The mount *revalidates* such a file when it is invalidated,
+which drops its pages if the content has changed. After a *gap* in the polls, or a change of leader, it revalidates all.
 
 A partition is addressed by one of its inode numbers, `partition_ino`.
 """
@@ -20,15 +24,18 @@ from typing import Final
 
 from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.repeat import StopRepeating, repeat
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.mount.kernel_cache import KernelCache
-from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, WatchInvalidations
+from curve_storage.fs.protocol.model import INO_BITS
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, InvalidationsReply, WatchInvalidations
 from curve_storage.telemetry import logs
 
 _SLOW_INVALIDATION_SECONDS: Final = 0.05
 """Seconds after which an invalidation continues in the background, so that it does not delay later ones."""
 _RETRY_SECONDS: Final = 0.25
+_MAX_CONCURRENT_REVALIDATIONS: Final = 32
 
 _log = logs.get("files")
 
@@ -40,12 +47,16 @@ class _PollState:
         term: The Raft term of the leader that sent the latest invalidation.
         number: The number of that invalidation.
         tasks: The invalidations that the leader does not know to be finished, each with its remaining inodes.
+        open_list: The number under which the leader has the list of open files, or 0 if it must be sent.
+        open_inos: The content of that list, or None if the leader may have added to it.
     """
 
     def __init__(self) -> None:
         self.term = 0
         self.number = 0
         self.tasks: dict[asyncio.Task[None], set[int]] = {}
+        self.open_list = 0
+        self.open_inos: set[int] | None = set()
 
 
 class InvalidationPoller:
@@ -84,11 +95,14 @@ class InvalidationPoller:
         # The replies about these inodes reached the kernel late, so it caches them for longer than the leader assumes.
         # Each poll reminds the leader of them.
         late_inos = self._cache.late_inodes(partition_ino)
-        may_be_cached = bool(late_inos) or self._now() < self._watch_until[partition_ino]
-        if not (may_be_cached or state.tasks):
+        partition = partition_ino >> INO_BITS
+        open_inos = {ino for ino in self._files.handles.by_inode if ino >> INO_BITS == partition}
+        may_be_cached = bool(late_inos or open_inos) or self._now() < self._watch_until[partition_ino]
+        # The leader should also hear that the last file has been closed.
+        if not (may_be_cached or state.tasks or state.open_inos):
             raise StopRepeating
         try:
-            await self._acknowledge_and_receive(partition_ino, state, late_inos)
+            await self._acknowledge_and_receive(partition_ino, state, late_inos, open_inos)
         except (Exception, asyncio.CancelledError):
             # A failed invalidation must not be acknowledged. Term 0 is no leader's, so the next poll acknowledges
             # nothing, and the leader sends all unacknowledged ones again.
@@ -98,14 +112,22 @@ class InvalidationPoller:
                 raise StopRepeating from None
             raise
 
-    async def _acknowledge_and_receive(self, partition_ino: int, state: _PollState, late_inos: list[int]) -> None:
+    async def _acknowledge_and_receive(
+        self, partition_ino: int, state: _PollState, late_inos: list[int], open_inos: set[int]
+    ) -> None:
         """Send one poll, and start to apply the invalidation in its reply."""
         for finished in [task for task in state.tasks if task.done()]:
             del state.tasks[finished]
             finished.result()  # Raises the error of a failed invalidation.
         unfinished = [ino for inos in state.tasks.values() for ino in inos]
         query = WatchInvalidations(term=state.term, number=state.number, unfinished=unfinished, late=late_inos)
+        if open_inos != state.open_inos:
+            query.open_inos = sorted(open_inos)
+        if open_inos or query.open_inos is not None:
+            query.open_list = state.open_list
         reply = await self._metadata.query_partition(partition_ino, query)
+        state.open_list = reply.open_list
+        state.open_inos = None if reply.has_gap else open_inos
         # Each leader restarts the numbering of invalidations.
         if reply.term != state.term:
             state.term = reply.term
@@ -113,9 +135,33 @@ class InvalidationPoller:
         # The number is 0 if the poll has ended without an invalidation.
         if reply.number:
             state.number = reply.number
-            # `invalidate` removes each inode number from this set when it is done with it.
+        if started := self._start_invalidations(reply, open_inos):
+            state.tasks.update(started)
+            await asyncio.wait(started, timeout=_SLOW_INVALIDATION_SECONDS)
+
+    def _start_invalidations(
+        self, reply: InvalidationsReply, open_inos: set[int]
+    ) -> dict[asyncio.Task[None], set[int]]:
+        """Start the work for a reply. Return each task with the set of the inodes that it has yet to finish."""
+        started = {}
+        if reply.number:
             # `attributes` are the changed inodes, and `names` those whose cached names may no longer be valid.
             remaining = {*reply.attributes, *reply.names}
-            invalidation = self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))
-            state.tasks[invalidation] = remaining
-            await asyncio.wait([invalidation], timeout=_SLOW_INVALIDATION_SECONDS)
+            started[self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))] = remaining
+        suspects = {ino for ino in reply.attributes if ino in self._files.files}
+        # Without a list at the leader, a further change could be missed after the revalidation. The next poll sends it.
+        if reply.has_gap and reply.open_list:
+            suspects |= open_inos
+        if suspects:
+            started[self._files.start(self._revalidate(suspects))] = suspects
+        return started
+
+    async def _revalidate(self, remaining: set[int]) -> None:
+        queue = iter(sorted(remaining))
+
+        async def work() -> None:
+            for ino in queue:
+                await self._files.revalidate(ino)
+                remaining.discard(ino)
+
+        await gather_or_cancel([work() for _ in range(min(len(remaining), _MAX_CONCURRENT_REVALIDATIONS))])

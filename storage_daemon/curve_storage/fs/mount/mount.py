@@ -223,6 +223,9 @@ class FilesystemMount:
         # committed or dropped the staged writes that it has inherited (`filesystem.settled`).
         self._remote.settled = lambda: session.is_takeover_complete and filesystem.settled
         self._background.start(read_only=self._read_only)
+        # The files that an earlier process has opened may have been changed since its last poll.
+        for ino in filesystem.handles.by_inode:
+            self._metadata.watch_partition(ino)
 
     def track_directories(self, operations: FilesystemOperations) -> None:
         """Keep the names and PVCs in the statistics of quota directories up to date. Call it after `take_over`."""

@@ -32,7 +32,6 @@ async def test_file_has_no_holes_while_it_can_be_mapped_for_writing(world: Any) 
     await mount.open(os.O_RDONLY)
     await mount.open(os.O_WRONLY)
     assert await describe(mount, world.node) == (0, 0)
-    mount.files.pages._released_versions[world.node] = mount.files.files[world.node].content.inode.version
     mount.files.kernel.invalidate_attributes = invalidated.append
     handle = await mount.open(os.O_RDWR)
     assert invalidated == [world.node]

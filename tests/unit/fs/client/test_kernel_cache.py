@@ -52,6 +52,8 @@ class Mount:
             kernel=SimpleNamespace(invalidate_attributes=self.notified.append),
             expire_names=self._expire_names,
             start=self._start,
+            files={},
+            handles=SimpleNamespace(by_inode={}),
         )
         self.cache = KernelCache(self.files, inherited=False)
 
@@ -284,21 +286,3 @@ async def test_mode_of_an_inode_with_an_acl_never_comes_without_it(world: Any, h
     }
     await ask(Opcode[how], *about.get(how, (node, bytes(abi.SETATTR_IN.size))))
     assert await ask(Opcode.GETXATTR, node, abi.XATTR_SIZE.pack(99, 0) + b"user.a\0") == b"new"
-
-
-async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_cached(world: Any) -> None:
-    reader = world.mount(1)
-    writer = world.mount(2)
-    reader.requests._cache._now = lambda: 1.0
-
-    async def getattr_timeout() -> int:
-        reply = await reader.requests._getattr(Request(0, False, 0, 0, THREAD), world.node, memoryview(b""))
-        return abi.ATTR_OUT_HEAD.unpack_from(reply)[0]
-
-    await reader.open()
-    await reader.write(b"own")
-    await reader.flush()
-    assert await getattr_timeout() == 1
-    await writer.write(b"new")
-    await writer.flush()
-    assert [await getattr_timeout(), await getattr_timeout()] == [0, 1]

@@ -1,4 +1,4 @@
-"""A file's data is stored before a rename or a link gives it a new name, so that a node's failure cannot separate them."""
+"""A file's data is stored before a rename or a link gives it a new name."""
 
 from __future__ import annotations
 

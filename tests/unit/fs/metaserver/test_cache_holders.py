@@ -277,3 +277,49 @@ def test_mount_learns_nothing_about_another_file_system(leader: Leader) -> None:
     replied = leader.chmod()
     leader.poll(1, 1 << 40, filesystem=2)
     assert (answers[0].attributes, replied) == ([], [])
+
+
+def report_open(leader: Leader) -> InvalidationsReply:
+    """Report the file as open in a first poll, and return the reply, which comes at once."""
+    (reply,) = leader.poll(open_inos=[leader.file])
+    assert reply.has_gap and reply.open_list
+    return reply
+
+
+def test_open_file_is_held_for_as_long_as_its_mount_polls(leader: Leader) -> None:
+    first = report_open(leader)
+    for _ in range(10):
+        answers = leader.poll(first.term, open_list=first.open_list)
+        leader.wait(HOLD_SECONDS / 2)
+        assert not answers[0].has_gap
+    for _ in range(2):
+        replied = leader.chmod()
+        (reply,) = leader.poll(first.term, open_list=first.open_list)
+        assert (reply.attributes, replied) == ([leader.file], [])
+        leader.poll(reply.term, reply.number, open_list=first.open_list)
+        assert replied
+    leader.poll(first.term, open_list=first.open_list, open_inos=[])
+    assert leader.chmod()
+
+
+@pytest.mark.parametrize("cause", ["silence", "lost invalidation", "new leader"])
+def test_mount_learns_that_it_may_have_missed_a_change(leader: Leader, cause: str) -> None:
+    first = report_open(leader)
+    if cause == "silence":
+        leader.wait(HOLD_SECONDS)
+    elif cause == "new leader":
+        leader.machine.on_role(True, 2)
+    else:
+        replied = leader.chmod()
+        while not replied:
+            leader.poll(first.term, open_list=first.open_list)
+            leader.wait(HOLD_SECONDS / 2)
+    (reply,) = leader.poll(first.term, open_list=first.open_list)
+    assert reply.has_gap and not reply.open_list
+
+
+def test_delayed_poll_does_not_remove_a_file_that_was_opened_since(leader: Leader) -> None:
+    first = report_open(leader)
+    leader.poll(first.term, open_list=first.open_list, open_inos=[leader.file])
+    leader.poll(first.term, open_list=first.open_list, open_inos=[])
+    assert not leader.chmod()

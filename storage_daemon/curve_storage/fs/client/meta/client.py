@@ -22,7 +22,7 @@ import asyncio
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Container
 from typing import Final
 
@@ -156,6 +156,14 @@ class MetadataClient(ABC):
         They keep the replies that the kernel has not received yet, for the mount's next data process.
         """
 
+    @abstractmethod
+    def watch_partition(self, ino: int) -> None:
+        """Make sure that the mount polls the partition of an inode for invalidations, if it has a kernel."""
+
+    @abstractmethod
+    def is_waiting_for_lease(self, ino: int) -> bool:
+        """Return whether a request is waiting for another mount to give up an inode."""
+
     def can_journal_data(self, ino: int, length: int) -> bool:
         """Return whether a write with slices of up to `length` bytes can go into the local journal with its data.
 
@@ -256,6 +264,8 @@ class RemoteMetadataClient(MetadataClient):
         self._stall = stall
         self.registration: BaseCommand[RenewReply] | None = None
         self._used: set[int] = set()
+        self._awaited_inos: Counter[int] = Counter()
+        """The number of requests that wait for another mount's lease on each inode."""
         self._groups: dict[int, int] = {}
         """The Raft group of each partition in which the session has started, by partition number."""
         self._sequences: defaultdict[int, SequenceAllocator] = defaultdict(SequenceAllocator)
@@ -360,6 +370,7 @@ class RemoteMetadataClient(MetadataClient):
         clock_advanced_at = self.clock.monotonic()
         reason = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s"
         delay = 0.002
+        self._awaited_inos[leased.ino] += 1
         try:
             while (await self.query(ino, RecallLease(leased.lease, leased.ino))).still_held:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
@@ -368,7 +379,13 @@ class RemoteMetadataClient(MetadataClient):
                     clock_advanced_at = self.clock.monotonic()
                     await self._advance_partition_clock(ino)
         finally:
+            self._awaited_inos[leased.ino] -= 1
+            if not self._awaited_inos[leased.ino]:
+                del self._awaited_inos[leased.ino]
             self._stall.done(key)
+
+    def is_waiting_for_lease(self, ino: int) -> bool:
+        return ino in self._awaited_inos
 
     async def _advance_partition_clock(self, ino: int) -> None:
         """Send a command that changes nothing. If no mount is active, a failed mount's lease expires only this way."""
@@ -425,6 +442,10 @@ class RemoteMetadataClient(MetadataClient):
         is_cacheable = type(request) in _CACHED_REQUESTS and not (isinstance(request, GetInode) and request.uncached)
         cached = is_cacheable and self.watch_invalidations is not None
         return RequestHeader(self._groups[partition], self._grant.filesystem.id, partition, self.session, cached=cached)
+
+    def watch_partition(self, ino: int) -> None:
+        if self.watch_invalidations is not None:
+            self.watch_invalidations(partition_ino_of(ino))
 
     def _watch_if_cached(self, header: RequestHeader) -> None:
         if header.cached and self.watch_invalidations is not None:

@@ -115,6 +115,12 @@ class WriteBehindClient(MetadataClient):
     def used_partition_inos(self) -> list[int]:
         return self.remote.used_partition_inos
 
+    def watch_partition(self, ino: int) -> None:
+        self.remote.watch_partition(ino)
+
+    def is_waiting_for_lease(self, ino: int) -> bool:
+        return self.remote.is_waiting_for_lease(ino)
+
     def open_journals(self, directory: Path, uploader: SmallFileUploader | None, *, take_leases: bool) -> None:
         """Enable write-behind. From now on, the requests to each partition wait for its `start_recovery`.
 

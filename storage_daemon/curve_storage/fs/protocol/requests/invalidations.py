@@ -1,4 +1,4 @@
-"""The long poll through which a mount learns which names and attributes its kernel must stop using."""
+"""The long poll through which a mount learns which names, attributes and pages its kernel must stop using."""
 
 from __future__ import annotations
 
@@ -25,12 +25,16 @@ class InvalidationsReply(Reply):
         attributes: The inodes whose attributes have changed.
         names: The inodes whose cached names may no longer be valid.
         term, number: What the mount sends in its next poll to acknowledge this reply. `number` is 0 if it is empty.
+        open_list: The number that the leader has given to the mount's list of open files, or 0 if it has no such list.
+        has_gap: Whether the mount may have missed a change of an open file since its previous poll.
     """
 
     attributes: list[int] = []
     names: list[int] = []
     term: int = 0
     number: int = 0
+    open_list: int = 0
+    has_gap: bool = False
 
 
 class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
@@ -41,12 +45,17 @@ class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):
             its serial number within that term.
         unfinished: The inodes that it is still invalidating, whichever leader has asked for that.
         late: Inodes that it may cache for another HOLD_SECONDS, because its kernel was late to process a reply.
+        open_list: The number that the last reply has given to the mount's list of open files, or 0. The mount gets an
+            invalidation for every change of these files, for as long as it keeps polling.
+        open_inos: The new content of that list, or None if it is unchanged.
     """
 
     term: Number = 0
     number: Number = 0
     unfinished: list[Number] = []
     late: list[Number] = []
+    open_list: Number = 0
+    open_inos: list[Number] | None = None
 
     # Every mount may send it. It is never answered locally, and neither the mount nor its kernel caches the reply.
     traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -147,7 +147,8 @@ class GetSlices(BaseQuery[SlicesReply], tag=68):
     after: Number = 0
     find_shared: bool = False
 
-    traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=False)
+    # A small file is opened with this query, and the kernel then caches its pages.
+    traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=True)
 
 
 class GetSmallFiles(BaseQuery[SmallFilesReply], tag=94):
