@@ -40,8 +40,8 @@ HOT = {
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index reclamation record recovery relocation replay segment"
     " segment_pool segment_reader shared_log writer",
-    "fs.client": "admission filesystem handle_bits handles kernel_view lock_delegations locks open_file page_cache"
-    " unlinked_files write_budget write_errors",
+    "fs.client": "admission delegation filesystem handle_bits handles kernel_view lock_delegations locks open_file"
+    " page_cache unlinked_files write_budget write_errors",
     "fs.client.data": "extents read_ahead reader sequences slice_ranges staging",
     "fs.client.meta": "client",
     "fs.client.read_cache": "cache inodes policy",

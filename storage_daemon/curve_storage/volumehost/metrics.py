@@ -72,6 +72,12 @@ _METADATA_MISSES = scraped.counter(
 _DELEGATED_LOCKS = scraped.counter(
     "curve_fs_delegated_lock_requests", "Changes of file locks that a mount has made without the metaservers", _MOUNT
 )
+_RECALLED_DELEGATIONS = scraped.counter(
+    "curve_fs_recalled_delegations", "Times that another mount has made this one commit a file's writes", _MOUNT
+)
+_UNDELEGATED_WRITES = scraped.counter(
+    "curve_fs_undelegated_writes", "Writes that were committed at once because another mount used the file", _MOUNT
+)
 _UNSENT_BYTES = scraped.gauge("curve_fs_unsent_bytes", "Writes that wait in staging files on this node", _MOUNT)
 _UNSENT_AGE = scraped.gauge(
     "curve_fs_unsent_age_seconds", "Time since the last write to the oldest staging file, or 0", _MOUNT
@@ -202,6 +208,8 @@ def _sample_mount(mount: FileMount) -> Iterator[Sample]:
         yield _METADATA_HITS.sample(metadata_cache.hits, *labels)
         yield _METADATA_MISSES.sample(metadata_cache.misses, *labels)
     yield _DELEGATED_LOCKS.sample(report.delegated_lock_requests, *labels)
+    yield _RECALLED_DELEGATIONS.sample(report.recalled_delegations, *labels)
+    yield _UNDELEGATED_WRITES.sample(report.undelegated_writes, *labels)
     if unsent := report.unsent:
         yield _UNSENT_BYTES.sample(unsent.bytes, *labels)
         yield _UNSENT_AGE.sample(unsent.age, *labels)

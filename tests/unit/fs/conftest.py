@@ -38,6 +38,7 @@ from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO, FileLock
 from curve_storage.fs.protocol.requests.base import META_READ, REQUEST_HEADER, Reply, RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query, decode_reply
+from curve_storage.fs.protocol.requests.delegations import RecallDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.locks import DelegateLocks, SetLock, WatchLocks
 from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition
@@ -69,6 +70,11 @@ class Calls:
         self.next_key = itertools.count(1).__next__
         self._world = world
         self._generation = generation
+
+    def deadline(self) -> None: ...
+
+    async def pause(self, key: int, delay: float, *_: Any) -> None:
+        await asyncio.sleep(delay)
 
     def fail_all(self, error: CurveError) -> None:
         self.fatal_error = error
@@ -104,6 +110,7 @@ class Mount:
         partitions._grant = SimpleNamespace(filesystem=world.filesystem, where="test")
         partitions._grant.update_store_table = lambda table: self.files.objects.stores.update(table)
         partitions._groups = {0: 1}
+        partitions._stall = SimpleNamespace(done=lambda _: None)
         partitions._sequences = defaultdict(SequenceAllocator)
         partitions.registration = None
         partitions._used = {ROOT_INO}
@@ -162,6 +169,8 @@ class World:
         self.exports = ExportViews(self.engine)
         self.numbers = itertools.count(1)
         self.change_leader()
+        self.mounts: dict[int, Mount] = {}
+        """The newest data process of each mount, which gets the recalls of its write delegations."""
         self._wall = 0
         self.filesystem = pb.Filesystem(id=1, name="test")
         self.add_partition()
@@ -194,7 +203,10 @@ class World:
             return self.exports.handle(head, query)
         if isinstance(query, ReadView):
             return self.exports.read(head, query)
-        return queries.execute(self.engine, head, query)
+        reply = queries.execute(self.engine, head, query)
+        if isinstance(query, RecallDelegation) and reply.still_held and query.holder in self.mounts:
+            self.mounts[query.holder].files.on_recalled(query.ino)
+        return reply
 
     def wait(self, seconds: int) -> None:
         """Advance the metaserver's clock while no mount sends heartbeats."""
@@ -208,7 +220,8 @@ class World:
         return StoreSet(FILESYSTEM, lambda location: DirectoryStore(Path(location or self.store)))
 
     def mount(self, session: int, generation: int = 1) -> Mount:
-        return Mount(self, session, generation)
+        self.mounts[session] = Mount(self, session, generation)
+        return self.mounts[session]
 
 
 @pytest.fixture

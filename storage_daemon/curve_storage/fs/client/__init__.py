@@ -2,7 +2,7 @@
 
 Metadata operations go to the metaservers, or are applied locally while the mount holds a lease. Writes are first
 appended to staging files on the node's disk, then uploaded to the object store and committed as slices. Other mounts
-see a write once it has been flushed, and any other change once it has returned.
+see every change once it has returned, because they must recall a file's delegation before they use it.
 
 The data process can crash or be upgraded while the mount stays in use. Everything that has been acknowledged to the
 kernel is therefore recorded in the mount's state directory (open handles, staging files, journals), from which the next
@@ -10,6 +10,7 @@ process continues. None of it is synced: a power failure loses what the applicat
 
 - `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
 - `handle_bits`: what a handle encodes. `write_errors`: how applications learn that writes were dropped.
+- `delegation`: whether the mount may stage its writes to a file.
 - `page_cache`, `kernel_view`: when the kernel must drop its cached pages.
 - `unlinked_files`: keeps files that are unlinked but open charged to their quota.
 - `lock_delegations`: grants the locks of a busy file without asking the metaservers.

@@ -4,7 +4,9 @@ A write is normally *staged*: it is appended to a staging file on the node's dis
 *commits* it, which adds the written ranges (*slices*) to the inode at the metaserver. If the mount holds a lease on the
 inode, the commit first goes to a local *journal*, which is sent in the background.
 
-A commit returns only when the other mounts that have the file open have dropped their pages (see `page_cache`).
+Every later read on any mount sees a write that has returned. A write is staged only under the file's *delegation*,
+which other mounts must recall before they use the file (see `delegation`). A commit returns only when the other mounts
+that have the file open have dropped their pages (see `page_cache`).
 
 A *handle* is the number by which the kernel refers to an open file. Methods raise OSError for errors that an
 application should see, and CurveError for all others.
@@ -42,7 +44,7 @@ from curve_storage.fs.client.page_cache import MAX_REMEMBERED_FILES, KernelNotif
 from curve_storage.fs.client.unlinked_files import UnlinkedFiles
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.client.write_errors import WriteErrors
-from curve_storage.fs.protocol.model import MAX_JOURNALED_DATA, Inode, overlap
+from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, FileLock, Inode, overlap
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
 from curve_storage.fs.protocol.requests.directories import Lookup
@@ -123,6 +125,15 @@ class Filesystem:
         self._write_errors = WriteErrors(self.handles, metadata)
         self.delegated_lock_requests = 0
         """The number of changes of locks that needed no metaserver. See `lock_delegations`."""
+        self.recalled_delegations = 0
+        """The number of times that another mount has made this one commit its writes to a file."""
+        self.undelegated_writes = 0
+        """The number of writes that were committed at once, because another mount was using the file."""
+        self.expects_writes = True
+        """Whether the last file that was closed after opening it for writing had content, as a new one probably will.
+
+        Only then is a new file delegated at once, because an empty one needs a command to return the delegation.
+        """
         self._budgets = WriteBudgets(metadata)
         self.admission = StagingAdmission(metadata, self._budgets, self.files, self.start_flush, cache)
         self._staged = directory / "staged"
@@ -133,8 +144,10 @@ class Filesystem:
         self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
         for ino, staging_files in staging.load_all(self._staged, objects.stores.get_cipher()).items():
             self._get_open_file(ino).staging_files = staging_files
-        for ino in self.handles.by_inode:
-            self._get_open_file(ino)
+        for ino, handles in self.handles.by_inode.items():
+            # The kinds of the locks that an earlier data process has acquired are not recorded.
+            owners = {(owner, is_flock) for each in handles.values() for owner in each for is_flock in (False, True)}
+            self._get_open_file(ino).exclusive_owners = owners
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
 
     @property
@@ -295,8 +308,9 @@ class Filesystem:
     ) -> None:
         """Append a write to a staging file on the node's disk, or upload and commit it before returning.
 
-        A write is committed synchronously if its open flags (O_APPEND, O_DSYNC, O_DIRECT) or `StagingAdmission` require
-        that. `handle` is 0 for the writeback of a memory mapping, which does not fail because of earlier writes.
+        A write is committed synchronously if another mount uses the file, or if its open flags (O_APPEND, O_DSYNC,
+        O_DIRECT) or `StagingAdmission` require that. `handle` is 0 for the writeback of a memory mapping, which does
+        not fail because of earlier writes.
         """
         # The handle is writing again, so its next fsync need not repeat an error that it has already reported.
         self.handles.clear_reported(ino, handle)
@@ -313,12 +327,14 @@ class Filesystem:
                 if file.fullness >= 2:
                     await file.flush()
                 await file.wait_for_capacity()
-                if await self.admission.admit(file, await file.content.get_inode(), offset, len(data)):
+                if not (file.may_stage or await file.acquire_delegation()):
+                    self.undelegated_writes += 1
+                elif await self.admission.admit(file, await file.content.get_inode(), offset, len(data)):
                     self._write_errors.raise_for_write(handle)
-                    await self._stage(file, offset, data)
-                    if (full := file.upload_if_full()) is not None:
-                        self.start_flush(file, full)
-                    return
+                    if await self._stage(file, offset, data):
+                        if (full := file.upload_if_full()) is not None:
+                            self.start_flush(file, full)
+                        return
             await self._write_unstaged(request_id, file, offset, data, flags, handle)
 
     async def _write_unstaged(
@@ -357,22 +373,24 @@ class Filesystem:
                 await file.set_write_error(errno_of(failure))
         raise failure
 
-    async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
-        """Append a write to a staging file. If the node's disk is full, free space and try once more."""
+    async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> bool:
+        """Append a write to a staging file. If the node's disk is full, free space and try once more.
+
+        Returns False, without writing, if the file's delegation has ended during a wait.
+        """
         if self.metadata.calls.fatal_error is not None:
             raise self.metadata.calls.fatal_error
         if not file.staging_files:
             file.staged_since = self.clock.monotonic()
         try:
-            file.write(offset, data, self.now())
-            return
+            return file.try_write(offset, data, self.now())
         except OSError as error:
             if error.errno not in _NO_SPACE:
                 raise
         if self.cache is not None:
             await self.cache.clear()
         await self.flush_all()
-        file.write(offset, data, self.now())
+        return file.try_write(offset, data, self.now())
 
     async def drop_privileges(self, ino: int) -> None:
         """Clear setuid and setgid before a write by an unprivileged user. See `Inode.mode_without_setid`."""
@@ -410,9 +428,18 @@ class Filesystem:
 
     async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""
-        await self.flush(ino)
+        with self.using(ino) as file:
+            # The commit also returns the delegation, unless more writes are likely. A shell, for example, closes the
+            # original descriptor of a redirection before anything has been written.
+            if not file.staging_files or self._has_other_writer(ino, handle):
+                await file.flush()
+            elif (failure := await file.return_delegation(is_contended=False)) is not None:
+                raise failure
         await self._write_errors.record_rejected_journal(ino, wait=False)
         self._write_errors.raise_for_close(handle)
+
+    def _has_other_writer(self, ino: int, handle: int) -> bool:
+        return any(may_write(other) and other != handle for other in self.handles.by_inode.get(ino, ()))
 
     async def sync(self, ino: int, handle: int = 0) -> None:
         """Handle fsync(2) of a file, or without a handle of a directory. Raises ENOSPC or EIO for dropped writes."""
@@ -453,7 +480,9 @@ class Filesystem:
         with self.using(ino) as file:
             is_last_handle = self.handles.by_inode.get(ino, {}).keys() <= {handle}
             # Closing a read-only handle does not wait for the writes of other handles that are still open.
-            if is_last_handle or may_write(handle):
+            if may_write(handle) and not self._has_other_writer(ino, handle):
+                await self._end_writing(file)
+            elif is_last_handle or may_write(handle):
                 await self._flush_quietly(file)
             self.handles.on_release(ino, handle)
             if file.content.inode is not None:
@@ -461,6 +490,16 @@ class Filesystem:
             if ino not in self.handles.by_inode:
                 self.pages.on_closed(file)
         await self.unlinked.uncharge_if_closed(ino)
+
+    async def _end_writing(self, file: OpenFile) -> None:
+        """Commit a file's writes and return its delegation, because its last writable handle is being released.
+
+        The handle is removed only afterwards, so that the mount still polls for recalls, even after a crash.
+        """
+        # The inode shows whether an earlier data process had the delegation. The file may have been deleted.
+        with suppress(OSError, CurveError):
+            self.expects_writes = file.local_view(await file.content.get_inode()).size > 0
+        await file.return_delegation(is_contended=False)
 
     def on_forgotten(self, ino: int) -> None:
         """Handle FUSE_FORGET: drop an inode's page cache version.
@@ -479,6 +518,56 @@ class Filesystem:
             if (written := self._written.get(ino)) is not None:
                 self._written[ino] = replace(written, links=0)
         await self.unlinked.charge_if_open(unlinked)
+
+    # ---- Write delegations
+
+    def on_recalled(self, ino: int) -> None:
+        """Start to commit everything that was written to a file, and to return its delegation to the metaserver."""
+        if ino not in self.files or not self.files[ino].delegation.is_recalled:
+            self.start(self._return_recalled(ino))
+
+    async def _return_recalled(self, ino: int) -> None:
+        with self.using(ino) as file:
+            if file.delegation.is_recalled:
+                return
+            file.delegation.is_recalled = True
+            self.recalled_delegations += 1
+            try:
+                # Do this first, so that the pages are staged and not committed one by one.
+                await self._write_back_mappings(file)
+                await file.return_delegation(is_contended=True)
+            finally:
+                file.delegation.is_recalled = False
+
+    def on_locked(self, ino: int, lock: FileLock) -> None:
+        """Record that a lock on an open file has been acquired."""
+        if lock.exclusive and (file := self.files.get(ino)) is not None:
+            file.exclusive_owners.add((lock.owner, lock.is_flock))
+
+    def on_unlocked(self, ino: int, lock: FileLock) -> None:
+        """Record that a range of a file has been unlocked. Only the whole range is sure to end all exclusive locks."""
+        if not lock.start and lock.last >= MAX_INT64 and (file := self.files.get(ino)) is not None:
+            file.exclusive_owners.discard((lock.owner, lock.is_flock))
+
+    async def flush_for_unlock(self, ino: int) -> None:
+        """Make all that was written to a file visible to the next holder of a lock, also through memory mappings.
+
+        Writing back a mapping empties the file's page cache. It is therefore done only after an exclusive lock, and
+        under a delegation it is left to the recall.
+        """
+        with self.using(ino) as file:
+            is_deferred = file.is_delegated and not (file.delegation.is_recalled or file.delegation.returns_in_progress)
+            owners = {each for each in file.exclusive_owners if self.handles.has_locked(ino, each[0])}
+            file.exclusive_owners = owners
+            if owners and not is_deferred:
+                await self._write_back_mappings(file)
+            await file.flush()
+
+    async def _write_back_mappings(self, file: OpenFile) -> None:
+        inode = file.content.inode
+        is_empty = inode is not None and not file.local_view(inode).size
+        if self._may_be_mapped(file.ino) and not is_empty:
+            await self.pages.write_back(file.ino)
 
     # ---- The kernel's caches
 

@@ -94,6 +94,7 @@ class LockManager:
         inode = await self._set_lock(SetLock(ino, lock, waiter=waiter_id), wait)
         # Record the owner again, because a close in another thread may have removed the first record.
         await self._record_owner(ino, handle, lock)
+        self._filesystem.on_locked(ino, lock)
         # The metaserver returns the current inode with the lock, which shows whether the cached pages are outdated.
         if inode is not None:
             await self._refresh(inode)
@@ -199,6 +200,7 @@ class LockManager:
         """
         if self._handles.has_locked(ino, lock.owner):
             await self._send_writes(ino, lock)
+            self._filesystem.on_unlocked(ino, lock)
             await self._delegations.execute(SetLock(ino, lock, release=True))
 
     async def on_close(self, ino: int, owner: int) -> None:
@@ -263,4 +265,4 @@ class LockManager:
     async def _flush(self, ino: int) -> None:
         # close and fsync report a failed flush. It must not prevent the lock from being released.
         with suppress(OSError, CurveError):
-            await self._filesystem.flush(ino)
+            await self._filesystem.flush_for_unlock(ino)

@@ -22,6 +22,8 @@ A staging file has three measures. For example, after the same 4 KiB of the file
 Each staged write has a checksum, which is *verified* when the data is read for a commit. The application's reads are
 *unverified*, because they may want only a part of a write. So is the copy to the disk cache that follows a commit.
 
+Writes are staged only while the mount has the file's write *delegation* (see `delegation`).
+
 `Inode.version` grows by one with each change of the content.
 """
 
@@ -46,12 +48,14 @@ from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data.object_io import ReadInto, SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile, open_staging_file
+from curve_storage.fs.client.delegation import PAUSE_SECONDS, Delegation
 from curve_storage.fs.client.kernel_view import KernelView
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.metadata.ops.journaled import changes_content
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice, overlap
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, ReturnDelegation
 from curve_storage.fs.protocol.requests.slices import MAX_SLICES_PER_COMMAND, Allocate, Append, SetWriteError, Write
 from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
@@ -106,6 +110,9 @@ class OpenFile:
         self.staged_since = 0.0
         self.capabilities_checked_at = -1
         self.kernel_view = KernelView()
+        self.delegation = Delegation()
+        self.exclusive_owners: set[tuple[int, bool]] = set()
+        """The lock owners that may hold an exclusive lock, each with whether that is a flock(2) lock."""
         self.refreshed_at = float("-inf")
         """The monotonic time at which the inode was last fetched because this mount granted a file lock by itself.
 
@@ -138,6 +145,68 @@ class OpenFile:
         stored = inode.stored_bytes + sum(each.size - each.preallocated for each in self.staging_files)
         return replace(inode, size=size, stored_bytes=stored, mtime=time, ctime=max(inode.ctime, time))
 
+    @property
+    def is_delegated(self) -> bool:
+        """Whether the newest known inode says that this mount has the write delegation."""
+        inode = self.content.inode
+        return inode is not None and inode.delegated_to == self._metadata.session
+
+    @property
+    def may_stage(self) -> bool:
+        """Whether a write may be staged now. It can change during any `await`."""
+        return self.is_delegated and self.delegation.is_valid(self._metadata.clock.monotonic())
+
+    async def acquire_delegation(self) -> bool:
+        """Acquire or confirm the write delegation unless another mount uses the file, and return `may_stage`."""
+        now = self._metadata.clock.monotonic
+        requested_at = now()
+        if not self.may_stage and self.delegation.may_request(requested_at):
+            command = AcquireDelegation(self.ino, self._metadata.session)
+            reply = await self._metadata.execute(self.ino, command, expected=(errno.EBUSY,))
+            if reply.inode is not None:
+                self._record_change(reply.inode, is_in_page_cache=False)
+                self.delegation.on_confirmed(requested_at)
+            elif reply.errno:
+                await self.return_delegation(is_contended=True)
+            else:
+                self.delegation.paused_until = now() + PAUSE_SECONDS
+        return self.may_stage
+
+    async def return_delegation(self, *, is_contended: bool) -> Exception | None:
+        """Commit the staged writes and return the write delegation. Further writes are synchronous meanwhile.
+
+        Returns the error of a failed flush, which has also been recorded for fsync and close to report.
+
+        Args:
+            is_contended: Another mount wants the file. The delegation is then returned even if this mount does not know
+                that it has it, and is not requested again for a moment.
+        """
+        session = self._metadata.session
+        failure: Exception | None = None
+        self.delegation.returns_in_progress += 1
+        try:
+            was_delegated = self.is_delegated
+            try:
+                await self.flush()
+            except (OSError, CurveError) as error:
+                failure = error
+            # A commit has returned the delegation, if there was anything to commit.
+            if self.is_delegated or (is_contended and not was_delegated):
+                # The file may have been deleted, or the mount may have ended.
+                with suppress(OSError, CurveError):
+                    reply = await self._metadata.execute(self.ino, ReturnDelegation(self.ino, session))
+                    self._record_change(reply.inode, is_in_page_cache=False)
+        finally:
+            self.delegation.returns_in_progress -= 1
+            if is_contended:
+                self.delegation.paused_until = self._metadata.clock.monotonic() + PAUSE_SECONDS
+        return failure
+
+    def _returned_by(self, staging_file: StagingFile) -> int:
+        """Return `Write.returned_by` for the last command of a staging file."""
+        is_last = staging_file is self.staging_files[-1]
+        return self._metadata.session if is_last and self.delegation.returns_in_progress else 0
+
     def growth(self, offset: int = 0, length: int = 0) -> int:
         """Return an upper bound on the bytes of quota that the file's staged writes will use when committed.
 
@@ -165,14 +234,20 @@ class OpenFile:
             else max(staging_file.written / FLUSH_THRESHOLD, len(staging_file.extents) / _MAX_EXTENTS)
         )
 
-    def write(self, offset: int, data: memoryview, time: int) -> None:
-        """Append a write to the current staging file. Raises OSError if the node's disk fails or is full."""
+    def try_write(self, offset: int, data: memoryview, time: int) -> bool:
+        """Append a write to the current staging file if `may_stage` allows it, and return whether it did.
+
+        Raises OSError if the node's disk fails or is full.
+        """
+        if not self.may_stage:
+            return False
         if self._current is None:
             number = self.staging_files[-1].number + 1 if self.staging_files else 1
             self._current = open_staging_file(self._directory, self.ino, number, self._objects.stores.get_cipher())
             self.staging_files.append(self._current)
         self._current.write(offset, data, time)
         self._current.preallocated += self._preallocated(offset, len(data))
+        return True
 
     def upload_if_full(self) -> StagingFile | None:
         """If the current staging file is full, close it to further writes, start its upload and return it.
@@ -320,7 +395,8 @@ class OpenFile:
         else:
             slices = await self._upload(staging_file, ranges)
         # The quota for staged writes was reserved before they were acknowledged.
-        command = Write(self.ino, slices, staging_file.time, reserved=True)
+        returned_by = self._returned_by(staging_file) if is_last else 0
+        command = Write(self.ino, slices, staging_file.time, reserved=True, returned_by=returned_by)
         await self._commit(command, staging_file.request_id(ranges), staging_file.read_unverified)
         # Record the progress, so that the next data process does not commit this batch again.
         if not is_last:
@@ -342,9 +418,8 @@ class OpenFile:
         parts = [(low, staging_file.read_verified(low, high - low)) for low, high in ranges]
         slices = [self._objects.inline_slice(low, data) for low, data in parts]
         before = self.content.inode
-        reply = self._metadata.journal_with_data(
-            Write(self.ino, slices, staging_file.time), staging_file.request_id(ranges)
-        )
+        command = Write(self.ino, slices, staging_file.time, returned_by=self._returned_by(staging_file))
+        reply = self._metadata.journal_with_data(command, staging_file.request_id(ranges))
         if reply is None or reply.inode is None:
             return False
         self._record_change(reply.inode, is_in_page_cache=True)

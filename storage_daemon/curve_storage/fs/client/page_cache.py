@@ -224,6 +224,10 @@ class PageCache:
             # There may be pages from an earlier open, which the next open must not keep.
             view.is_initialized = False
 
+    async def write_back(self, ino: int) -> None:
+        """Make the kernel send the pages that memory mappings have changed. It can only do that by dropping all."""
+        await self._drop_pages(ino)
+
     def discard(self, ino: int) -> None:
         """Drop a file's pages, because they contain data of a write that failed.
 

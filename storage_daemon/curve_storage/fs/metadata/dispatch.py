@@ -17,6 +17,7 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import (
     compaction,
     content,
+    delegations,
     exclusive_access,
     gc,
     journal_replay,
@@ -46,6 +47,7 @@ from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXatt
 from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fs.protocol.requests.compaction import Compact, ForgetChangedChunks
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, ReturnDelegation, RevokeDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode, EntryReply, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.exclusive_access import AcquireExclusiveAccess, ReleaseExclusiveAccess
 from curve_storage.fs.protocol.requests.gc import CloseUnlinked, CollectGarbage, OpenUnlinked
@@ -160,7 +162,10 @@ def run_session_command(
     # The mount has reserved quota for this write in advance, so the growth is taken from that reservation.
     if isinstance(command, Write) and command.reserved:
         partition.reserving_session = session_id
-    return _run_mount_command(stored, partition, session, session_id, command)
+    reply = _run_mount_command(stored, partition, session, session_id, command)
+    # Every command that depends on a file's content or size returns its inode.
+    delegations.check_reply(reply, session_id)
+    return reply
 
 
 def _track_uncommitted_objects(session: sessions.MountSession, command: Command) -> None:
@@ -210,6 +215,10 @@ def _run_mount_command(
     match command:
         case CreateInode() | Write() | Remove() | SetAttributes() | Rename() | Link() | Allocate() | SetXattr():
             return journaled.apply(partition, command)
+        case AcquireDelegation() | ReturnDelegation():
+            return journaled.apply(partition, command)
+        case RevokeDelegation():
+            return delegations.revoke(partition, command)
         case Append():
             return content.append(partition, command)
         case ReserveQuota():
@@ -236,7 +245,7 @@ def _run_mount_command(
         case ReleaseReadLease():
             return read_leases.release(partition, session_id, command.lease)
         case InvalidateInodes():
-            return journal_replay.invalidate_inodes(partition, command)
+            return journal_replay.invalidate_inodes(partition, command, session_id)
         case SetLock():
             return locks.set_lock(partition, command, session_id)
         case CloseLocks():

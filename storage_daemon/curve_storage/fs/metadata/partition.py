@@ -74,10 +74,15 @@ class KeyReader(Protocol):
 
 # This is control flow rather than a failure: the client retries the request.
 class LeaseConflictError(Exception):
-    """The request is blocked by a lease or a quota reservation, and has changed nothing. `shared` is a read lease."""
+    """The request is blocked by a lease, a delegation or a quota reservation, and has changed nothing.
 
-    def __init__(self, number: int, lease: InodeLease, ino: int = 0, *, shared: bool = False) -> None:
-        self.leased = LeaseConflict(number, lease.session, ino, shared)
+    See `LeaseConflict` for the arguments.
+    """
+
+    def __init__(
+        self, number: int, lease: InodeLease, ino: int = 0, *, shared: bool = False, delegated: bool = False
+    ) -> None:
+        self.leased = LeaseConflict(number, lease.session, ino, shared, delegated)
 
 
 decode_state: Final = msgspec.msgpack.Decoder(PartitionState).decode

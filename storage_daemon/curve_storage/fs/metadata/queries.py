@@ -19,6 +19,7 @@ from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import (
     attributes,
     compaction,
+    delegations,
     directories,
     exclusive_access,
     garbage_slices,
@@ -53,6 +54,7 @@ from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, Pe
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, InodeReply, Reply, RequestHeader
 from curve_storage.fs.protocol.requests.codec import Query
 from curve_storage.fs.protocol.requests.compaction import ListChangedChunks
+from curve_storage.fs.protocol.requests.delegations import RecallDelegation
 from curve_storage.fs.protocol.requests.directories import (
     INODES_PER_LISTING_GROUP,
     EntriesReply,
@@ -128,11 +130,21 @@ def execute(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
     partition = Partition(stored, header.filesystem, header.partition, bypass_session=header.session)
     if not partition.exists or partition.state.dropped:
         raise missing_partition_error(header)
-    if header.session and sessions.load(partition, header.session).ended:
+    if not header.session:
+        return execute_in(partition, query)
+    session = sessions.load(partition, header.session)
+    if session.ended:
         raise Fenced(
             "the mount has ended or was released", where=f"mount {header.session:x}", todo="Mount the file system again"
         )
-    return execute_in(partition, query)
+    reply = execute_in(partition, query)
+    # Maintenance works on the committed content, and need not recall a delegation.
+    if not (session.is_maintenance or isinstance(query, PeekInode)):
+        try:
+            delegations.check_reply(reply, header.session)
+        except LeaseConflictError as error:
+            return error_reply(query, error)
+    return reply
 
 
 def execute_in(partition: Partition, query: Query) -> Reply:
@@ -185,6 +197,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
         case RecallLease():
             is_held = query.lease in partition.state.leases or read_leases.is_held(partition, query.lease)
             return RecallReply(still_held=is_held)
+        case RecallDelegation():
+            return delegations.describe(partition, query)
         case WatchLease():
             # Recalls are not replicated, so the metaserver's service answers this query once it has been validated.
             return WatchReply()

@@ -19,7 +19,7 @@ lists A as unfinished. That acknowledges only 8, and the commands behind 7 and 9
 
 The pages of a file have no timeout. A mount therefore also reports the files that it has open, and holds them for as
 long as it keeps polling. If there is a *gap* in which it may have missed a change, the next reply says so, and the
-mount checks all of these files.
+mount checks all of these files. The reply to a poll also delivers the recalls of write delegations.
 
 Nothing is replicated. For its first HOLD_SECONDS, a new leader assumes that the mounts hold everything. That covers all
 replies of its predecessor, because a mount counts their lifetime from before it sent the request.
@@ -199,6 +199,8 @@ class CacheHolders:
         self._polls: dict[int, _Poll] = {}
         self._last_number = 0
         self._last_open_list = 0
+        self._recalls: dict[int, set[int]] = {}
+        """For each session, the files whose delegations have been recalled since its last poll was answered."""
 
     # ---- Replies and commands
 
@@ -275,6 +277,21 @@ class CacheHolders:
         else:
             countdown.count_down()
 
+    # ---- Write delegations
+
+    def is_open_elsewhere(self, session: int, ino: int) -> bool:
+        """Return whether a mount other than `session` has reported a file as open."""
+        now = self._now()
+        return any(other != session and holder.open.has_any((ino,), now) for other, holder in self._holders.items())
+
+    def recall(self, session: int, ino: int) -> None:
+        """Ask a mount to return a file's delegation. This may be lost, so whoever waits for it must repeat it."""
+        if session not in self._recalls:
+            self._recalls[session] = set()
+            asyncio.get_running_loop().call_later(POLL_TIMEOUT, self._recalls.pop, session, None)
+        self._recalls[session].add(ino)
+        self._answer_poll(session)
+
     # ---- Polls
 
     def watch(self, session: int, query: WatchInvalidations, answer: PollCallback) -> None:
@@ -299,7 +316,8 @@ class CacheHolders:
         timeout = _UNFINISHED_POLL_TIMEOUT if query.unfinished else POLL_TIMEOUT
         timer = asyncio.get_running_loop().call_later(timeout, self._answer_poll, session)
         self._polls[session] = _Poll(answer, timer, received, open_list, has_gap)
-        if has_gap or (holder is not None and any(number > received for number in holder.invalidations)):
+        has_invalidations = holder is not None and any(number > received for number in holder.invalidations)
+        if has_gap or has_invalidations or session in self._recalls:
             self._answer_poll(session)
 
     def _hold_open_files(self, session: int, query: WatchInvalidations) -> tuple[int, bool]:
@@ -393,6 +411,7 @@ class CacheHolders:
         answer, timer, received, open_list, has_gap = self._polls.pop(session)
         timer.cancel()
         reply = InvalidationsReply(term=self._term, open_list=open_list, has_gap=has_gap)
+        reply.recalled = sorted(self._recalls.pop(session, ()))
         holder = self._holders.get(session)
         for invalidation in holder.invalidations.values() if holder is not None else ():
             if invalidation.number <= received:

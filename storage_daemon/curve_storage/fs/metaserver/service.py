@@ -10,6 +10,7 @@ leader is certain that no other leader exists.
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -32,6 +33,7 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.admission import Admission, Verdict
+from curve_storage.fs.metaserver.cache_holders import CacheHolders
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.metaserver.member_disks import MemberDisks, notice_of
 from curve_storage.fs.metaserver.replica_store import MetaStore
@@ -47,6 +49,7 @@ from curve_storage.fs.protocol.requests.base import (
     encode,
 )
 from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, DelegationReply, RecallDelegation
 from curve_storage.fs.protocol.requests.invalidations import WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import (
     RecallLease,
@@ -75,6 +78,14 @@ def _mount_of(request: Request) -> int:
     """Return the mount that a request's token was issued for, or 0 for an administrator or a cluster without tokens."""
     # A mount's token has its session ID in the field `epoch`.
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
+
+
+def _reply(request: Request, holders: CacheHolders, command: Command, result: bytes) -> None:
+    """Send the reply to a command that has been applied, and that the other mounts have acknowledged."""
+    # A mount that had only just opened the file has now reported it, in the poll that acknowledged the invalidation.
+    if isinstance(command, AcquireDelegation) and holders.is_open_elsewhere(command.session, command.ino):
+        result = encode(Reply(errno.EBUSY))
+    request.reply(b"", result)
 
 
 class MetaService:
@@ -116,8 +127,8 @@ class MetaService:
             raise StoreReadOnly(
                 "a metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
-        # The command asks for a lease, without which the mount can continue, so an empty reply refuses it.
-        if verdict is Verdict.DECLINE:
+        # The command asks for a lease or a delegation, without which the mount can continue. An empty reply refuses it.
+        if verdict is Verdict.DECLINE or self._is_refused_delegation(header, command):
             request.reply(b"", encode(Reply()))
             return
         if verdict is Verdict.FAIL:
@@ -143,11 +154,22 @@ class MetaService:
                 return
             self.answered[header.filesystem, header.partition, "command"] += 1
             # The reply waits until the other mounts have dropped the changed inodes from their kernels' caches.
-            holders.on_applied(header, command, outcome, partial(request.reply, b"", outcome.result))
+            holders.on_applied(header, command, outcome, partial(_reply, request, holders, command, outcome.result))
 
         self._host.submit(
             header.group, state_machine.encode_header(bytes(request.meta), self._clock.wall()), payload, on_done
         )
+
+    def _is_refused_delegation(self, header: RequestHeader, command: Command) -> bool:
+        """Return whether a command asks for the delegation of a file that another mount has open."""
+        if not isinstance(command, AcquireDelegation) or not self._host.lease_valid(header.group):
+            return False
+        machine = self._machine(header.group)
+        if not machine.cache_holders(header).is_open_elsewhere(header.session, command.ino):
+            return False
+        # If this is the retry of a command that has been applied, the sender must be told to return the delegation.
+        inode = machine.inspect(header, lambda partition: partition.peek(command.ino))
+        return inode is not None and not inode.delegated_to
 
     def _authorize_command(self, request: Request, command: Command) -> RequestHeader:
         """Return a command's header, after checking that its sender may send this kind of command."""
@@ -227,6 +249,8 @@ class MetaService:
             return
         if isinstance(query, RecallLease) and isinstance(reply, RecallReply) and reply.still_held:
             self._recalls.recall((header.filesystem, header.partition, query.lease), query.ino)
+        if isinstance(query, RecallDelegation) and isinstance(reply, DelegationReply) and reply.still_held:
+            machine.cache_holders(header).recall(query.holder, query.ino)
         self.answered[header.filesystem, header.partition, "query"] += 1
         request.reply(b"", encode(reply))
 

@@ -156,10 +156,14 @@ class FilesystemOperations(Operations):
 
     async def _create_inode(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
-        *, device: int = 0, target: bytes = b"", or_open: bool = False,
+        *, device: int = 0, target: bytes = b"", or_open: bool = False, flags: int = os.O_RDONLY,
     ) -> Inode:  # fmt: skip
+        """Create an inode. A file that is also opened with `flags` for writing may be delegated at the same time."""
         now = self._files.now()
         command = CreateInode(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
+        may_stage = flags & os.O_ACCMODE != os.O_RDONLY and not flags & (os.O_DSYNC | os.O_DIRECT)
+        if may_stage and self._files.expects_writes:
+            command.delegate_to = self._metadata.session
         self._listings.forget(parent)
         return await self._files.change_inode(parent, command, request.fuse_request_id)
 
@@ -195,7 +199,7 @@ class FilesystemOperations(Operations):
         or_open = not flags & os.O_EXCL
         caching = self._cache.begin(request)
         try:
-            inode = await self._create_inode(request, ino, name, mode, umask, or_open=or_open)
+            inode = await self._create_inode(request, ino, name, mode, umask, or_open=or_open, flags=flags)
         except FileExistsError:
             if not or_open:
                 raise
@@ -205,18 +209,22 @@ class FilesystemOperations(Operations):
             await privileges.before_write(self._files, inode.ino, keeps_setid=not open_flags & abi.OPEN_KILL_SUIDGID)
             truncation = SetAttributes(inode.ino, self._files.now(), size=0)
             inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, truncation)
-        opened = self._open_new(request, inode, flags)
+        opened = self._open_new(request, inode, flags, caching.since)
         return self._replies.entry(ino, name, inode, caching) + opened
 
     async def _tmpfile(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
-        inode = await self._create_inode(request, ino, None, mode, umask)
-        opened = self._open_new(request, inode, flags)
+        requested_at = self._files.clock.monotonic()
+        inode = await self._create_inode(request, ino, None, mode, umask, flags=flags)
+        opened = self._open_new(request, inode, flags, requested_at)
         # Report one link, because the kernel decrements the link count of a temporary file.
         return replies.entry(inode, 0.0, 0.0, links=1) + opened
 
-    def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
+    def _open_new(self, request: Request, inode: Inode, flags: int, requested_at: float) -> bytes:
         handle, _ = self._files.add_handle(request.fuse_request_id, inode, flags)
+        # A resent request gets the original reply, whose delegation may have ended since.
+        if inode.delegated_to and not request.resent:
+            self._files.files[inode.ino].delegation.on_confirmed(requested_at)
         return _encode_open_reply(handle, flags, keep_pages=False)
 
     async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:

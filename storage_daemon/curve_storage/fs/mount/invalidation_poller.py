@@ -135,6 +135,8 @@ class InvalidationPoller:
         # The number is 0 if the poll has ended without an invalidation.
         if reply.number:
             state.number = reply.number
+        for ino in reply.recalled:
+            self._files.on_recalled(ino)
         if started := self._start_invalidations(reply, open_inos):
             state.tasks.update(started)
             await asyncio.wait(started, timeout=_SLOW_INVALIDATION_SECONDS)

@@ -147,7 +147,9 @@ class KernelCache:
         """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
         now = self._now()
         sent = self._track(inode.ino, now)
-        timeout = self._timeout(reply, now)
+        # A listing does not recall delegations. Without a timeout, the kernel asks again before it uses such an entry.
+        is_delegated = inode.delegated_to != 0 and inode.is_delegated_elsewhere(self._files.metadata.session)
+        timeout = 0.0 if is_delegated else self._timeout(reply, now)
         self._pending.add(reply, inode.ino, now)
         sent.size = inode.size
         sent.had_xattrs = sent.had_xattrs or inode.xattr_list_size > 0

@@ -143,6 +143,8 @@ class FilesystemMount:
             cache=DiskCacheSummary(used=cache.used, hits=cache.hits, misses=cache.misses),
             metadata_cache=MetadataCacheSummary(hits=read_cache.hits, misses=read_cache.misses),
             delegated_lock_requests=filesystem.delegated_lock_requests,
+            recalled_delegations=filesystem.recalled_delegations,
+            undelegated_writes=filesystem.undelegated_writes,
             unsent=UnsentSummary(bytes=sum(each.written for each in staged), age=oldest_ns / 1e9),
             stores={str(each): SessionSummary.of(stores.statistics[each]) for each in stores.table.active},
             direct={

@@ -60,6 +60,8 @@ class MountSummary(msgspec.Struct, kw_only=True):
 
     Attributes:
         delegated_lock_requests: The number of changes of file locks that were made without the metaservers.
+        recalled_delegations: The number of times that another mount has recalled the write delegation of a file.
+        undelegated_writes: The number of writes that were committed at once, because another mount used the file.
         stores: The requests to each object store, by its ID.
         direct: The direct reads from each object store, by its ID.
         direct_writes: The direct writes to each object store, by its ID.
@@ -68,6 +70,8 @@ class MountSummary(msgspec.Struct, kw_only=True):
     cache: DiskCacheSummary | None = None
     metadata_cache: MetadataCacheSummary | None = None
     delegated_lock_requests: int = 0
+    recalled_delegations: int = 0
+    undelegated_writes: int = 0
     unsent: UnsentSummary | None = None
     stores: dict[str, SessionSummary] = {}
     direct: dict[str, DirectReadSummary] = {}

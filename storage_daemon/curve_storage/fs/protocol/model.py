@@ -344,6 +344,12 @@ class Inode(msgspec.Struct, array_like=True):
 
     A lock request names only the inode, which otherwise does not know its names.
     """
+    delegated_to: int = 0
+    """The session of the mount that may have unsent writes to this file, or 0. See `fs.metadata.ops.delegations`."""
+
+    def is_delegated_elsewhere(self, session: int) -> bool:
+        """Return whether a mount other than `session` may have writes to this file that the inode does not show."""
+        return self.delegated_to != 0 and self.delegated_to != session
 
     @property
     def is_directory(self) -> bool:

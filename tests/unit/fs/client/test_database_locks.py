@@ -17,6 +17,7 @@ from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.directories import CreateInode, Rename
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, EvictSession
 from curve_storage.fuse import abi
+from tests.unit.fs.client.test_write_delegations import stored
 
 SQLITE = pytest.param(b"app.db-shm", 128, id="SQLite")
 LMDB = [pytest.param(b"lock.mdb", 0, id="LMDB"), pytest.param(b"app-lock", 0, id="LMDB without a directory")]
@@ -118,12 +119,12 @@ async def test_other_files_are_committed_before_a_database_lock_is_released(worl
     await user.mount.open()
     await user.mount.write(b"commit")
     assert await user.lock(fcntl.F_WRLCK, 120) and await user.lock(fcntl.F_UNLCK, 120)
-    assert await world.mount(2).read() == b"", "the end of each transaction must stay cheap"
+    assert stored(world).size == 0, "the end of each transaction must stay cheap"
     if how == "close in the next data process":
         user.mount.files.stop()
         user.mount = world.mount(1, generation=2)
     await (user.lock(fcntl.F_UNLCK, 0, MAX_INT64) if how == "unlock" else user.close())
-    assert await world.mount(3).read() == b"commit"
+    assert stored(world).size == len(b"commit")
 
 
 @pytest.mark.virtual_time

@@ -7,7 +7,8 @@ number of its partition. A *referral* is an entry of the root directory that lea
 
 A *query* only reads, and a *command* changes the metadata through Raft. Either can be blocked by a *lease*, with which
 a mount has exclusive or shared use of some inodes. The reply then has `leased` set and nothing has changed, so the
-client asks the holder to release the lease, and sends the request again.
+client asks the holder to release the lease, and sends the request again. A file's *write delegation* blocks requests in
+the same way.
 
 A mount with an exclusive lease changes the inodes locally, and appends the changes to a *journal* that it sends later
 (*write-behind*). An *invalidation* tells a mount that an inode which its kernel has cached was changed by another. The
@@ -49,6 +50,7 @@ from curve_storage.fs.protocol.requests.base import (
     encode,
 )
 from curve_storage.fs.protocol.requests.codec import commands_where, decode_reply, queries_where
+from curve_storage.fs.protocol.requests.delegations import MAX_RECALL_SECONDS, RecallDelegation, RevokeDelegation
 from curve_storage.fs.protocol.requests.directories import (
     ListDirectory,
     ListedEntry,
@@ -61,6 +63,7 @@ from curve_storage.fs.protocol.requests.reservations import RecallReservations
 from curve_storage.fs.protocol.requests.sessions import RenewReply, RenewSession
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.fs.protocol.requests.traits import Sender
+from curve_storage.telemetry import logs
 from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
@@ -72,6 +75,8 @@ _CACHED_COMMANDS: Final = commands_where(lambda traits: traits.kernel_caches)
 _CACHED_REQUESTS: Final = _CACHED_COMMANDS | queries_where(lambda traits: traits.kernel_caches)
 """The requests whose replies the kernel may cache. The metaserver tells the mount when others change their inodes."""
 _OPERATION_NAMES: Final = {META_OP: "metadata command", META_READ: "metadata query"}
+
+_log = logs.get("files")
 
 
 class MetadataClient(ABC):
@@ -325,7 +330,7 @@ class RemoteMetadataClient(MetadataClient):
         if type(command) in _ADMIN_COMMANDS:
             header = header._replace(session=0)
         while (reply := await self._send_command(header, command, request_id)).leased is not None:
-            if reply.leased.lease:
+            if reply.leased.lease or reply.leased.delegated:
                 await self.wait_for_lease(ino, reply.leased)
             else:
                 # Without a lease ID, the conflict is with quota that mounts have reserved in this quota directory.
@@ -358,7 +363,7 @@ class RemoteMetadataClient(MetadataClient):
                 numbered.end()
 
     async def wait_for_lease(self, ino: int, leased: LeaseConflict) -> None:
-        """Ask the mount whose lease has blocked a request to release it, and wait until the lease has ended.
+        """Ask the mount whose lease or delegation has blocked a request to release it, and wait until it has ended.
 
         `ino` is any inode number of the lease's partition.
         """
@@ -368,12 +373,18 @@ class RemoteMetadataClient(MetadataClient):
         key = self.calls.next_key()
         deadline = self.calls.deadline()
         clock_advanced_at = self.clock.monotonic()
-        reason = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s"
+        if leased.delegated:
+            reason = f"mount {leased.session:016x} to commit its writes, for at most {MAX_RECALL_SECONDS:g} s"
+        else:
+            reason = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s"
         delay = 0.002
+        # Only the pauses count, so that an outage of the metaservers does not use up the holder's time.
+        waited = 0.0
         self._awaited_inos[leased.ino] += 1
         try:
-            while (await self.query(ino, RecallLease(leased.lease, leased.ino))).still_held:
+            while await self._recall(ino, leased, is_overdue=waited >= MAX_RECALL_SECONDS):
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
+                waited += delay
                 delay = min(1.5 * delay, 0.1)
                 if self.clock.monotonic() - clock_advanced_at >= 1.0:
                     clock_advanced_at = self.clock.monotonic()
@@ -383,6 +394,20 @@ class RemoteMetadataClient(MetadataClient):
             if not self._awaited_inos[leased.ino]:
                 del self._awaited_inos[leased.ino]
             self._stall.done(key)
+
+    async def _recall(self, ino: int, leased: LeaseConflict, *, is_overdue: bool) -> bool:
+        """Recall a lease or a delegation, and return whether it is still held. An overdue delegation is revoked."""
+        if not leased.delegated:
+            return (await self.query(ino, RecallLease(leased.lease, leased.ino))).still_held
+        reply = await self.query(ino, RecallDelegation(leased.ino, leased.session))
+        if reply.still_held and (reply.is_abandoned or is_overdue):
+            _log.warning(
+                "revoking a file's write delegation; the writes that its holder has not committed are not visible",
+                ino=leased.ino, holder=f"{leased.session:016x}", is_holder_in_contact=not reply.is_abandoned,
+            )  # fmt: skip
+            await self.execute(ino, RevokeDelegation(leased.ino, leased.session, force=is_overdue))
+            return False
+        return reply.still_held
 
     def is_waiting_for_lease(self, ino: int) -> bool:
         return ino in self._awaited_inos

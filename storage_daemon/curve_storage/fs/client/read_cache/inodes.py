@@ -36,9 +36,10 @@ def is_leasable(inode: Inode) -> bool:
     """Return whether a read lease protects an inode, provided that it covers the inode's range and quota directory.
 
     The metaservers do not end read leases when the root directory or an unlinked inode changes. An inode under a
-    *write lease* is changed locally by the mount that holds that lease, without asking them at all.
+    *write lease* is changed locally by the mount that holds that lease, without asking them at all. So is a file
+    with a *write delegation*.
     """
-    return inode.links > 0 and not inode.lease and inode.ino != ROOT_INO
+    return inode.links > 0 and not inode.lease and not inode.delegated_to and inode.ino != ROOT_INO
 
 
 def _size_of(reply: SlicesReply) -> int:

@@ -38,6 +38,7 @@ from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import MAX_JOURNALED_DATA
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS, BaseCommand, BaseQuery, ReplyT, encode
 from curve_storage.fs.protocol.requests.codec import Query
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.leases import (
     LEASE_VALID_SECONDS,
@@ -224,8 +225,9 @@ class HeldLease:
             if command.name is None or not ino_pool.next:
                 return None
             command = replace(command, ino=ino_pool.next)
-        # A change of content examines the file's slices, so the local copy must have all of them.
-        elif journaled.changes_content(command) and (
+        # A change of content examines the file's slices, so the local copy must have all of them. A file that had some
+        # before it was leased may also be open on another mount, in which case the leader refuses a delegation.
+        elif (journaled.changes_content(command) or isinstance(command, AcquireDelegation)) and (
             not leased_inode.complete or len(leased_inode.keys) > _MAX_KEYS_PER_INODE
         ):
             return None

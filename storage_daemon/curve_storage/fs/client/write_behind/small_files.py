@@ -19,6 +19,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from msgspec.structs import replace
+
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
@@ -100,9 +102,7 @@ class SmallFileUploader:
         finally:
             self._bytes -= upload_size(command)
             self._slices -= len(slices)
-        return Write(
-            command.ino, [uploaded.get(file_slice.offset, file_slice) for file_slice in command.slices], command.time
-        )
+        return replace(command, slices=[uploaded.get(file_slice.offset, file_slice) for file_slice in command.slices])
 
     def stop(self) -> None:
         self._tasks.cancel()

@@ -111,6 +111,8 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
         inode.size = DIRECTORY_SIZE
     elif kind == stat.S_IFLNK:
         inode.target, inode.size = request.target, len(request.target)
+    elif kind == stat.S_IFREG:
+        inode.delegated_to = request.delegate_to
     attributes.inherit(partition, parent, inode, request.umask)
     partition.mark_changed(inode)
     if request.name is None:

@@ -156,7 +156,7 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     return added_bytes, added_files
 
 
-def invalidate_inodes(partition: Partition, request: InvalidateInodes) -> Reply:
+def invalidate_inodes(partition: Partition, request: InvalidateInodes, session_id: int) -> Reply:
     """Advance the counters of these inodes beyond any value that the mount's rejected journal has assigned.
 
     The mount then treats the metaserver's copies as newer than the ones that it has cached.
@@ -168,6 +168,9 @@ def invalidate_inodes(partition: Partition, request: InvalidateInodes) -> Reply:
             inode.change += _INVALIDATION_INCREMENT
             inode.version += _INVALIDATION_INCREMENT
             inode.truncations += _INVALIDATION_INCREMENT
+            # The journal may have returned the file's delegation, so the mount no longer knows that it has it.
+            if inode.delegated_to == session_id:
+                inode.delegated_to = 0
     return Reply()
 
 

@@ -12,13 +12,14 @@ from __future__ import annotations
 import errno
 from typing import Final, assert_never
 
-from curve_storage.fs.metadata.ops import attributes, content, directories
+from curve_storage.fs.metadata.ops import attributes, content, delegations, directories
 from curve_storage.fs.metadata.partition import KeyReader, Partition, fail
 from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import Reply
 from curve_storage.fs.protocol.requests.codec import Command, commands_where
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, ReturnDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.leases import JournaledCommand, ReleaseInode
 from curve_storage.fs.protocol.requests.slices import Allocate, Write
@@ -85,6 +86,10 @@ def apply(partition: Partition, command: JournaledCommand) -> Reply:
             return content.allocate(partition, command)
         case SetXattr():
             return attributes.set_xattr(partition, command)
+        case AcquireDelegation():
+            return delegations.acquire(partition, command)
+        case ReturnDelegation():
+            return delegations.give_back(partition, command)
         case ReleaseInode():
             inode = partition.peek(command.ino)
             # If the lease expired before this journal arrived, the inode may already have been released.

@@ -135,6 +135,7 @@ class _NeighborSearch:
         return (
             inode.quota_dir == self._quota_dir
             and inode.lease not in self._leases_in_use
+            and not inode.delegated_to
             and read_range_of(inode.ino) not in self._read_ranges
             and not self._partition.get(keys.key(keys.LOCKS, inode.ino))
         )

@@ -67,13 +67,14 @@ class LeaseConflict(msgspec.Struct, array_like=True):
 
     `ino` is the leased inode, or 0 if the request needs the lease's share of a quota. If `lease` is 0, the request
     needs quota that mounts have reserved, and `ino` is the quota directory. See `RecallReservations`. `shared` is set
-    for a read lease.
+    for a read lease. `delegated` is set if there is no lease, but the file `ino` is delegated to the mount `session`.
     """
 
     lease: int
     session: int
     ino: int
     shared: bool = False
+    delegated: bool = False
 
 
 class Reply(msgspec.Struct, omit_defaults=True):

@@ -14,6 +14,7 @@ import msgspec
 from curve_storage.fs.protocol.requests import (
     attributes,
     compaction,
+    delegations,
     directories,
     exclusive_access,
     gc,
@@ -46,6 +47,7 @@ Command = (
     | reservations.RecallReservations | sessions.RenewSession | sessions.EndSession | slices.Write | slices.Append
     | slices.Allocate | slices.SetWriteError | space.RequestSpace | space.RefuseGrowth
     | exclusive_access.AcquireExclusiveAccess | exclusive_access.ReleaseExclusiveAccess
+    | delegations.AcquireDelegation | delegations.ReturnDelegation | delegations.RevokeDelegation
 )  # fmt: skip
 Query = (
     attributes.GetInode | attributes.GetXattr | attributes.PeekInode | compaction.ListChangedChunks
@@ -57,8 +59,8 @@ Query = (
     | space.GetWriteBudget | space.GetSpace | stores.GetStores | stores.ListUnchangedFiles | trash.ListTrash
     | invalidations.WatchInvalidations | restores.ListAbandonedRestores | snapshots.GetSnapshot
     | snapshots.ListSnapshots | snapshots.GetSnapshotPage | snapshots.GetSnapshotSpace | snapshots.ReadView
-    | locks.WatchLocks
     | exclusive_access.GetExclusiveHolder
+    | locks.WatchLocks | delegations.RecallDelegation
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode

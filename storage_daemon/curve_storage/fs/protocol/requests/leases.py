@@ -15,6 +15,7 @@ from msgspec import Meta
 from curve_storage.fs.protocol.model import Inode, Number
 from curve_storage.fs.protocol.requests.attributes import SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, InoList, Reply
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, ReturnDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode, Link, Remove, Rename
 from curve_storage.fs.protocol.requests.slices import Allocate, Write
 from curve_storage.fs.protocol.requests.traits import (
@@ -167,7 +168,10 @@ class ReleaseInode(BaseCommand[Reply], tag=41):
     )
 
 
-JournaledCommand = CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write | Allocate | ReleaseInode
+JournaledCommand = (
+    CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write | Allocate | ReleaseInode
+    | AcquireDelegation | ReturnDelegation
+)  # fmt: skip
 
 
 class ReplayJournal(BaseCommand[ReplayReply], tag=42):

@@ -60,12 +60,14 @@ class Write(BaseCommand[InodeReply], tag=12):
     """Add slices, whose objects have already been uploaded, to a file.
 
     `time` is the time of the last write. If `reserved` is set, the command uses the mount's quota reservation.
+    `returned_by` is the sender's session ID if the command also returns the file's write delegation, otherwise 0.
     """
 
     ino: Number
     slices: Annotated[list[Slice], Meta(max_length=MAX_SLICES_PER_COMMAND)]
     time: Time
     reserved: bool = False
+    returned_by: Number = 0
 
     # The application already has its reply, so a full disk refuses writes earlier, in `GetWriteBudget`.
     traits = CommandTraits(

@@ -1,0 +1,84 @@
+"""Grant and end write delegations. A mount may delay its writes to a file only while it has the file's delegation.
+
+The inode names that mount in `delegated_to`. Any request of another mount that would return the inode is blocked. Its
+sender *recalls* the delegation, and repeats the request when the holder has committed its writes and returned it. A
+listing is not blocked, and its reader does not use the attributes of such entries.
+
+A grant changes the inode. Like any change, it therefore ends the read leases on the file, and returns only when other
+kernels have dropped its attributes. The leader refuses it while another mount has the file open.
+
+Unlike under a write lease, the holder sends its commands as usual, and others can rename or remove the file. The
+command that creates a file can also delegate it, and the one that commits its last writes can also return it, so that a
+small file costs no further command.
+
+A delegation is *revoked* if its holder has been out of contact for LEASE_TTL, or has not answered a recall for
+MAX_RECALL_SECONDS. The holder's writes are still committed if they arrive later.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from curve_storage.fs.metadata import sessions
+from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
+from curve_storage.fs.metadata.state import InodeLease
+from curve_storage.fs.protocol.requests.base import InodeReply, Reply
+from curve_storage.fs.protocol.requests.delegations import (
+    AcquireDelegation,
+    DelegationReply,
+    RecallDelegation,
+    ReturnDelegation,
+    RevokeDelegation,
+)
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+
+
+def check_reply(reply: Reply, session_id: int) -> None:
+    """Raise LeaseConflictError if the reply to a mount has an inode that is delegated to another mount."""
+    if (
+        isinstance(reply, InodeReply)
+        and (inode := reply.inode) is not None
+        and inode.is_delegated_elsewhere(session_id)
+    ):
+        raise LeaseConflictError(0, InodeLease(inode.delegated_to, inode.quota_dir), inode.ino, delegated=True)
+
+
+def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
+    """Delegate a file unless it is delegated already. If another mount has it, `check_reply` blocks the command."""
+    inode = partition.inode(request.ino)
+    if not inode.is_file:
+        fail(errno.EINVAL)
+    if not inode.delegated_to:
+        inode.delegated_to = request.session
+        partition.mark_changed(inode)
+    return InodeReply(inode=inode)
+
+
+def give_back(partition: Partition, request: ReturnDelegation) -> InodeReply:
+    """End a delegation at its holder's request."""
+    inode = partition.inode(request.ino)
+    if inode.delegated_to == request.session:
+        inode.delegated_to = 0
+        partition.mark_changed(inode)
+    return InodeReply(inode=inode)
+
+
+def describe(partition: Partition, request: RecallDelegation) -> DelegationReply:
+    """Return whether a mount still has a file's delegation, and whether it can be revoked."""
+    inode = partition.peek(request.ino)
+    # Under a write lease, the sender must recall that first. It finds this out when it repeats its request.
+    if inode is None or inode.delegated_to != request.holder or inode.lease in partition.state.leases:
+        return DelegationReply()
+    holder = sessions.load(partition, request.holder)
+    is_silent = partition.state.clock - holder.last_seen > LEASE_TTL * 1000
+    return DelegationReply(still_held=True, is_abandoned=holder.ended or is_silent)
+
+
+def revoke(partition: Partition, request: RevokeDelegation) -> Reply:
+    """End a delegation without its holder's consent, if that is allowed."""
+    state = describe(partition, RecallDelegation(request.ino, request.holder))
+    # Unlike `inode`, `peek` keeps the ID of an expired write lease, so that its late journal can still be applied.
+    if state.still_held and (state.is_abandoned or request.force) and (inode := partition.peek(request.ino)):
+        inode.delegated_to = 0
+        partition.mark_changed(inode)
+    return Reply()

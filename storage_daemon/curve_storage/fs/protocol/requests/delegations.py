@@ -1,0 +1,86 @@
+"""Requests about write delegations, under which a mount may delay its writes to a file.
+
+See `fs.metadata.ops.delegations` for the rules, and `traits` for how mounts and metaservers treat each request.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.fs.protocol.model import Number
+from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
+from curve_storage.fs.protocol.requests.traits import Changes, CommandTraits, QueryTraits, Sender, UnderLease, WhenFull
+
+MAX_RECALL_SECONDS: Final = 30.0
+"""Seconds after which a delegation is revoked from a mount that is in contact, but has not returned it."""
+
+
+class DelegationReply(Reply):
+    """The reply to `RecallDelegation`.
+
+    Attributes:
+        still_held: Whether the mount still has the delegation.
+        is_abandoned: Whether that mount has ended or is out of contact, so that the delegation can be revoked.
+    """
+
+    still_held: bool = False
+    is_abandoned: bool = False
+
+
+class AcquireDelegation(BaseCommand[InodeReply], tag=180):
+    """Delegate a file to the sender, whose ID is `session`, or confirm that it still has the delegation.
+
+    If another mount has the file open, the reply has no inode. It also has EBUSY if the leader has found that out only
+    after applying the command. The sender must then return the delegation.
+    """
+
+    ino: Number
+    session: Number
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
+
+class ReturnDelegation(BaseCommand[InodeReply], tag=181):
+    """End the delegation of a file to the sender, whose ID is `session`, if there is one."""
+
+    ino: Number
+    session: Number
+
+    traits = CommandTraits(
+        sender=Sender.WRITING_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.JOURNAL,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
+
+class RevokeDelegation(BaseCommand[Reply], tag=182):
+    """End the delegation of a file to the mount `holder`, if that has ended or is out of contact, or with `force`."""
+
+    ino: Number
+    holder: Number
+    force: bool = False
+
+    traits = CommandTraits(
+        sender=Sender.ANY_MOUNT,
+        changes=Changes.NOTHING,
+        under_lease=UnderLease.KEEP_LEASE,
+        when_full=WhenFull.RUN,
+        kernel_caches=False,
+    )
+
+
+class RecallDelegation(BaseQuery[DelegationReply], tag=183):
+    """Ask the mount `holder` to commit its writes to a file and to return the delegation."""
+
+    ino: Number
+    holder: Number
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)

@@ -1,0 +1,173 @@
+"""A write is staged only under the file's delegation, which every other mount must recall before it uses the file."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from typing import Any
+
+import pytest
+
+from curve_storage.fs.client.meta import client
+from curve_storage.fs.client.read_cache.inodes import is_leasable
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, FileLock
+from curve_storage.fs.protocol.requests.attributes import GetInode, PeekInode, SetAttributes
+from curve_storage.fs.protocol.requests.base import RequestHeader
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, ReturnDelegation, RevokeDelegation
+from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory, Lookup
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL, LEASE_VALID_SECONDS, AcquireLease
+from curve_storage.fs.protocol.requests.locks import SetLock
+from curve_storage.fs.protocol.requests.reservations import ReserveQuota
+from curve_storage.fs.protocol.requests.sessions import EvictSession
+from curve_storage.fs.protocol.requests.slices import GetSlices, Write
+from curve_storage.fuse import abi
+from curve_storage.fuse.request import Request
+
+ADMINISTRATOR = RequestHeader(1, 1, 0)
+
+
+def stored(world: Any, ino: int = 0) -> Any:
+    return world.query(ADMINISTRATOR, PeekInode(ino or world.node)).inode
+
+
+def record_commands(mount: Any) -> list[type]:
+    """Return a list that receives the types of a mount's commands, except for quota reservations."""
+    sent: list[type] = []
+
+    async def record(command: Any) -> None:
+        if not isinstance(command, ReserveQuota):
+            sent.append(type(command))
+
+    mount.calls.before = record
+    return sent
+
+
+@pytest.fixture
+async def writer(world: Any) -> Any:
+    """A mount with a staged write. `handle` is the handle through which it was made."""
+    mount = world.mount(1)
+    mount.handle = await mount.open()
+    await mount.write(b"staged")
+    assert (stored(world).size, stored(world).delegated_to) == (0, 1)
+    return mount
+
+
+@pytest.mark.parametrize("kind", ["lookup", "inode", "slices", "chmod", "open or create", "lease", "lock"])
+async def test_request_of_another_mount_sees_staged_writes(world: Any, writer: Any, kind: str) -> None:
+    ino = world.node
+    metadata = world.mount(2).files.metadata
+    queries = {"lookup": Lookup(ROOT_INO, b"file"), "inode": GetInode(ino), "slices": GetSlices(ino, 0)}
+    commands = {
+        "chmod": SetAttributes(ino, 1, mode=0o600),
+        "open or create": CreateInode(ROOT_INO, b"file", stat.S_IFREG, 0, 0, 0, 1, or_open=True),
+        "lease": AcquireLease(ino),
+        "lock": SetLock(ino, FileLock(2, 1, 0, MAX_INT64, True, True)),
+    }
+    reply = await (metadata.query(ino, queries[kind]) if kind in queries else metadata.execute(ino, commands[kind]))
+    assert (reply.inode.size, reply.inode.delegated_to) == (6, 0)
+
+
+async def test_listing_leaves_the_delegation_and_its_entry_is_not_cached(world: Any, writer: Any) -> None:
+    reader = world.mount(2)
+    (entry,) = (await reader.files.metadata.query(ROOT_INO, ListDirectory(ROOT_INO, 0, 9))).entries
+    cache = reader.requests._cache
+    assert entry.inode.delegated_to == 1 and not is_leasable(entry.inode)
+    assert cache.cache_attributes(entry.inode, cache.begin(Request(0, False, 0, 0, 100))) == 0
+
+
+async def test_writes_are_synchronous_just_after_a_recall(world: Any, writer: Any) -> None:
+    await world.mount(2).read()
+    await writer.write(b"synchronous")
+    assert (stored(world).size, stored(world).delegated_to) == (11, 0)
+
+
+async def test_write_that_was_admitted_before_a_recall_is_not_staged_after_it(world: Any, writer: Any) -> None:
+    admit = writer.files.admission.admit
+
+    async def admit_slowly(*arguments: Any) -> bool:
+        await world.mount(2).read()
+        return await admit(*arguments)
+
+    writer.files.admission.admit = admit_slowly
+    await writer.write(b"synchronous")
+    assert stored(world).size == 11
+
+
+async def test_delegation_is_confirmed_before_it_can_have_been_revoked(
+    world: Any, writer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent = record_commands(writer)
+    await writer.write(b"second")
+    assert not sent
+    now = writer.files.clock.monotonic()
+    monkeypatch.setattr(
+        writer.files.metadata, "clock", type("Later", (), {"monotonic": lambda: now + LEASE_VALID_SECONDS})
+    )
+    await writer.write(b"third")
+    assert sent == [AcquireDelegation]
+
+
+async def test_small_file_costs_no_command_for_its_delegation(world: Any) -> None:
+    mount = world.mount(1)
+    sent = record_commands(mount)
+
+    async def create(name: bytes, data: bytes) -> list[type]:
+        sent.clear()
+        body = abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT, stat.S_IFREG, 0, 0) + name + b"\0"
+        request = Request(next(world.numbers), False, 0, 0, 0)
+        reply = await asyncio.create_task(mount.requests._create(request, ROOT_INO, memoryview(body)))
+        world.node = abi.ENTRY_OUT_HEAD.unpack_from(reply)[0]
+        handle = abi.OPEN_OUT.unpack(reply[-abi.OPEN_OUT.size :])[0]
+        if data:
+            await mount.write(data)
+        await mount.files.close(world.node, handle)
+        await mount.release(handle)
+        assert (stored(world).size, stored(world).delegated_to) == (len(data), 0)
+        return list(sent)
+
+    assert await create(b"a", b"data") == await create(b"b", b"data") == [CreateInode, Write]
+    assert await create(b"c", b"") == [CreateInode, ReturnDelegation]
+    assert await create(b"d", b"") == [CreateInode]
+
+
+@pytest.mark.parametrize("event", ["recall", "release"])
+async def test_next_data_process_returns_the_delegation(world: Any, writer: Any, event: str) -> None:
+    successor = world.mount(1, generation=2)
+    await (world.mount(2).read() if event == "recall" else successor.release(writer.handle))
+    assert (stored(world).size, stored(world).delegated_to) == (6, 0)
+
+
+@pytest.mark.parametrize("cause", ["silence", "eviction", "no answer"])
+async def test_delegation_is_revoked(world: Any, writer: Any, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    del world.mounts[1]
+    other = world.mount(2)
+    await other.files.metadata.execute(world.node, RevokeDelegation(world.node, 1))
+    assert stored(world).delegated_to == 1
+    if cause == "silence":
+        world.wait(int(LEASE_TTL) + 1)
+    elif cause == "eviction":
+        world.apply(ADMINISTRATOR, EvictSession(1))
+    else:
+        monkeypatch.setattr(client, "MAX_RECALL_SECONDS", 0.01)
+    assert await asyncio.wait_for(other.read(), 5) == b""
+    if cause != "eviction":
+        await writer.flush()
+        assert await other.read(os.O_DIRECT) == b"staged"
+
+
+async def test_mapped_pages_are_written_back_for_the_next_lock_holder(world: Any, writer: Any) -> None:
+    written_back: list[int] = []
+    writer.files.kernel.invalidate_pages = written_back.append
+
+    async def lock_and_unlock(*, exclusive: bool) -> int:
+        await writer.lock(writer.handle, exclusive=exclusive)
+        written_back.clear()
+        await writer.locking.unlock(world.node, FileLock(0, writer.handle, 0, MAX_INT64, False, True))
+        return len(written_back)
+
+    assert await lock_and_unlock(exclusive=True) == 0, "under the delegation, this is left to the recall"
+    await world.mount(2).read()
+    assert written_back == [world.node]
+    assert await lock_and_unlock(exclusive=True) == 1
+    assert await lock_and_unlock(exclusive=False) == 0
