@@ -191,14 +191,29 @@ def _over(change: Change, later: Change, there: float) -> float:
 class Log:
     """The history of an append-only file. Each append's argument is its number, and a read returns those numbers."""
 
-    def __init__(self) -> None:
+    def __init__(self, history: FileHistory) -> None:
+        self.history = history
         self.appends: list[Call] = []
         self.reads: list[Call] = []
+        self.closed: dict[Call, float] = {}
+        """For each append, the moment at which the successful close of its handle made it durable."""
+
+    def _is_at_risk(self, append: Call) -> bool:
+        """Return whether an outage of its mount may have lost an append, or delayed it beyond later ones."""
+        closed = self.closed.get(append, NEVER)
+        return any(append.begun < each.end and each.start < closed for each in self.history.silent(append.mount))
 
     def check(self) -> None:
         """Raise LinearizabilityError if an append is missing, duplicated or out of order, or if two reads disagree."""
         appends = {call.arguments[0]: call for call in self.appends}
-        reads = [call for call in self.reads if call.succeeded]
+        at_risk = {number for number, call in appends.items() if self._is_at_risk(call)}
+        # A mount sees its own appends even if they are lost later.
+        reads = [
+            call
+            for call in self.reads
+            if call.succeeded
+            and not any(appends[each].mount == call.mount for each in at_risk & {*(call.result or ())})
+        ]
         longest = max((call.result or [] for call in reads), key=len, default=[])
         for read in reads:
             found = read.result
@@ -209,8 +224,8 @@ class Log:
             if found != longest[: len(found)]:
                 raise read.broken(f"a log that is {longest} at another time")
             for number, call in appends.items():
-                if call.succeeded and call.done < read.begun and number not in found:
+                if call.succeeded and call.done < read.begun and number not in found and number not in at_risk:
                     raise read.broken(f"append {number} is missing")
             for earlier, later in itertools.pairwise(found):
-                if appends[later].succeeded and appends[later].done < appends[earlier].begun:
+                if later not in at_risk and appends[later].succeeded and appends[later].done < appends[earlier].begun:
                     raise read.broken(f"append {later} is behind one that began after it")

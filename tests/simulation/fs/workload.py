@@ -58,7 +58,7 @@ class Workload:
         self.share_of_waits = 0.2
         self.names = Names(world.history)
         self.files = {(home, name): SharedFile(world.history) for home in self.homes for name in (b"f", b"g")}
-        self.logs = {home: Log() for home in self.homes}
+        self.logs = {home: Log(world.history) for home in self.homes}
         self.numbers = itertools.count(1)
         self.nodes: dict[int, int] = {}
         """The inode number of each tag."""
@@ -434,11 +434,16 @@ class Program:
         if self.rng.random() < 0.3:
             await self._read_log(home)
         elif handle := await self._open(home, b"log", os.O_WRONLY | os.O_APPEND):
-            for _ in range(self.rng.randint(1, 3)):
-                self.load.logs[home].appends.append(call := self.call("append", next(self.load.numbers)))
+            log = self.load.logs[home]
+            calls = []
+            for _ in range(self.rng.randint(1, 4)):
+                calls.append(call := self.call("append", next(self.load.numbers)))
+                log.appends.append(call)
                 data = marked(call.arguments[0], self.rng.choice(_SIZES[:3]))
                 await self.must(call, self.kernel.write_through(handle, 0, data))
-            await self.close(handle)
+                await self.pause(0.0, 0.0, 0.0, 0.5)
+            if (close := await self.close(handle)).succeeded:
+                log.closed.update(dict.fromkeys(calls, close.done))
 
     async def _read_log(self, home: int) -> None:
         self.load.logs[home].reads.append(call := self.call("read of a log", home))

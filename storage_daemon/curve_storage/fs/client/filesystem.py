@@ -149,6 +149,8 @@ class Filesystem:
             owners = {(owner, is_flock) for each in handles.values() for owner in each for is_flock in (False, True)}
             self._get_open_file(ino).exclusive_owners = owners
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
+        self.inherited_appends = {each.last_append_id for each in self._inherited if each.last_append_id}
+        """The FUSE requests whose appends an earlier data process has staged, and may not have answered."""
 
     @property
     def kernel(self) -> KernelNotifier:
@@ -308,9 +310,9 @@ class Filesystem:
     ) -> None:
         """Append a write to a staging file on the node's disk, or upload and commit it before returning.
 
-        A write is committed synchronously if another mount uses the file, or if its open flags (O_APPEND, O_DSYNC,
-        O_DIRECT) or `StagingAdmission` require that. `handle` is 0 for the writeback of a memory mapping, which does
-        not fail because of earlier writes.
+        A write is committed synchronously if another mount uses the file, or if its open flags (O_DSYNC, O_DIRECT) or
+        `StagingAdmission` require that. See also `_may_stage_append`. `handle` is 0 for the writeback of a memory
+        mapping, which does not fail because of earlier writes.
         """
         # The handle is writing again, so its next fsync need not repeat an error that it has already reported.
         self.handles.clear_reported(ino, handle)
@@ -319,23 +321,45 @@ class Filesystem:
             # for a mapping, whose data the application has already written.
             await self._budgets.take(await file.content.get_inode(), len(data), may_refuse=handle != 0)
             # Each way of writing checks the handle's error only after its waits, in which a flush may drop writes.
-            if flags & (os.O_APPEND | _SYNC_FLAGS):
+            append_id = request_id if flags & os.O_APPEND else None
+            if flags & _SYNC_FLAGS or (append_id is not None and not self._may_stage_append(file)):
                 # Commit the earlier writes first, because this one must not overtake them.
                 await self._flush_quietly(file)
-            else:
-                # A staging file is normally uploaded as soon as it is full (1). At twice that size, the writer waits.
-                if file.fullness >= 2:
-                    await file.flush()
-                await file.wait_for_capacity()
-                if not (file.may_stage or await file.acquire_delegation()):
-                    self.undelegated_writes += 1
-                elif await self.admission.admit(file, await file.content.get_inode(), offset, len(data)):
-                    self._write_errors.raise_for_write(handle)
-                    if await self._stage(file, offset, data):
-                        if (full := file.upload_if_full()) is not None:
-                            self.start_flush(file, full)
-                        return
+            elif await self._try_stage(file, offset, data, handle, append_id):
+                if (full := file.upload_if_full()) is not None:
+                    self.start_flush(file, full)
+                return
             await self._write_unstaged(request_id, file, offset, data, flags, handle)
+
+    def _may_stage_append(self, file: OpenFile) -> bool:
+        """Return whether staging an append is both worthwhile and safe.
+
+        A single append, as by `echo >>`, costs less than the delegation would.
+
+        If another handle uses the page cache, the reply has to wait until the kernel has dropped the pages. A flush
+        could remove the staging file meanwhile, and after a crash the resent request would then not be recognized.
+        """
+        return (file.has_appended or file.may_stage) and not self.pages.has_caching_handle(file.ino)
+
+    async def _try_stage(
+        self, file: OpenFile, offset: int, data: memoryview, handle: int, append_id: int | None
+    ) -> bool:
+        """Stage a write if it gets the delegation and is admitted. `append_id` is the request ID of an append."""
+        # A staging file is normally uploaded as soon as it is full (1). At twice that size, the writer waits.
+        if file.fullness >= 2:
+            await file.flush()
+        await file.wait_for_capacity()
+        if not (file.may_stage or await file.acquire_delegation()):
+            self.undelegated_writes += 1
+            return False
+        inode = await file.content.get_inode()
+        # The kernel's offset for an append is the size that it has cached, which may be outdated.
+        if append_id is not None:
+            offset = file.local_view(inode).size
+        if not await self.admission.admit(file, inode, offset, len(data)):
+            return False
+        self._write_errors.raise_for_write(handle)
+        return await self._stage(file, offset, data, append_id)
 
     async def _write_unstaged(
         self, request_id: int, file: OpenFile, offset: int, data: memoryview, flags: int, handle: int
@@ -373,24 +397,31 @@ class Filesystem:
                 await file.set_write_error(errno_of(failure))
         raise failure
 
-    async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> bool:
-        """Append a write to a staging file. If the node's disk is full, free space and try once more.
+    async def _stage(self, file: OpenFile, offset: int, data: memoryview, append_id: int | None) -> bool:
+        """Add a write to a staging file. If the node's disk is full, free space and try once more.
 
-        Returns False, without writing, if the file's delegation has ended during a wait.
+        Returns False, without writing, if it may no longer be staged after a wait.
         """
         if self.metadata.calls.fatal_error is not None:
             raise self.metadata.calls.fatal_error
         if not file.staging_files:
             file.staged_since = self.clock.monotonic()
         try:
-            return file.try_write(offset, data, self.now())
+            return self._stage_now(file, offset, data, append_id)
         except OSError as error:
             if error.errno not in _NO_SPACE:
                 raise
         if self.cache is not None:
             await self.cache.clear()
         await self.flush_all()
-        return file.try_write(offset, data, self.now())
+        return self._stage_now(file, offset, data, append_id)
+
+    def _stage_now(self, file: OpenFile, offset: int, data: memoryview, append_id: int | None) -> bool:
+        if append_id is not None:
+            is_at_end = offset == file.local_view(file.content.known_inode()).size
+            if not (is_at_end and offset + len(data) <= MAX_INT64 and self._may_stage_append(file)):
+                return False
+        return file.try_write(offset, data, self.now(), append_id)
 
     async def drop_privileges(self, ino: int) -> None:
         """Clear setuid and setgid before a write by an unprivileged user. See `Inode.mode_without_setid`."""

@@ -22,7 +22,8 @@ A staging file has three measures. For example, after the same 4 KiB of the file
 Each staged write has a checksum, which is *verified* when the data is read for a commit. The application's reads are
 *unverified*, because they may want only a part of a write. So is the copy to the disk cache that follows a commit.
 
-Writes are staged only while the mount has the file's write *delegation* (see `delegation`).
+Writes are staged only while the mount has the file's write *delegation* (see `delegation`). Staged appends assume the
+file's present size, but are committed with `Append`. They thus overwrite nothing even if the delegation was revoked.
 
 `Inode.version` grows by one with each change of the content.
 """
@@ -111,6 +112,8 @@ class OpenFile:
         self.capabilities_checked_at = -1
         self.kernel_view = KernelView()
         self.delegation = Delegation()
+        self.has_appended = False
+        """Whether an append has been committed synchronously since the file was opened."""
         self.exclusive_owners: set[tuple[int, bool]] = set()
         """The lock owners that may hold an exclusive lock, each with whether that is a flock(2) lock."""
         self.refreshed_at = float("-inf")
@@ -234,17 +237,21 @@ class OpenFile:
             else max(staging_file.written / FLUSH_THRESHOLD, len(staging_file.extents) / _MAX_EXTENTS)
         )
 
-    def try_write(self, offset: int, data: memoryview, time: int) -> bool:
-        """Append a write to the current staging file if `may_stage` allows it, and return whether it did.
+    def try_write(self, offset: int, data: memoryview, time: int, append_id: int | None = None) -> bool:
+        """Add a write to the current staging file if `may_stage` allows it, and return whether it did.
 
-        Raises OSError if the node's disk fails or is full.
+        For an append, `append_id` is the ID of its FUSE request. Raises OSError if the node's disk fails or is full.
         """
         if not self.may_stage:
             return False
+        if self._current is not None and not self._current.accepts(offset, is_append=append_id is not None):
+            self._current = None
         if self._current is None:
             number = self.staging_files[-1].number + 1 if self.staging_files else 1
             self._current = open_staging_file(self._directory, self.ino, number, self._objects.stores.get_cipher())
             self.staging_files.append(self._current)
+        if append_id is not None:
+            self._current.mark_append(append_id)
         self._current.write(offset, data, time)
         self._current.preallocated += self._preallocated(offset, len(data))
         return True
@@ -273,6 +280,10 @@ class OpenFile:
 
     async def read(self, offset: int, size: int) -> Buffer:
         """Read a range of the committed content, overlaid with the staged writes."""
+        append_offset = self.staging_files[0].append_offset if self.staging_files else None
+        # If the delegation was revoked, appends may not land where they were staged. Only their commit can tell.
+        if append_offset is not None and append_offset != (await self.content.get_inode()).size:
+            await self.flush()
         # Read the staged data first. A concurrent flush removes it, but only after the committed content includes it.
         staged = [
             part for staging_file in self.staging_files for part in staging_file.unverified_parts(offset, offset + size)
@@ -381,19 +392,36 @@ class OpenFile:
         # This raises EIO if the staging file was inherited from an earlier data process and found to be corrupt.
         staging_file.check_recovered()
         batches = list(_batches_of(staging_file))
-        is_journaled = len(batches) == 1 and self._try_journal(staging_file, batches[0])
-        if not is_journaled:
+        if staging_file.append_offset is not None:
+            await self._commit_appends(staging_file, batches[0])
+        elif not (len(batches) == 1 and self._try_journal(staging_file, batches[0])):
             for number, ranges in enumerate(batches):
                 await self._commit_batch(staging_file, ranges, is_last=number == len(batches) - 1)
         staging_file.remove()
         self.staging_files.remove(staging_file)
 
-    async def _commit_batch(self, staging_file: StagingFile, ranges: list[tuple[int, int]], *, is_last: bool) -> None:
+    async def _commit_appends(self, staging_file: StagingFile, ranges: list[tuple[int, int]]) -> None:
+        """Commit a staging file of appends at the end of the file, wherever that is now."""
+        slices = await self._finish_upload(staging_file, ranges)
+        request_id = staging_file.request_id(ranges)
+        staged_at, _ = ranges[0]
+        while not await self._commit(
+            Append(self.ino, slices, staging_file.time, reserved=True, returned_by=self._returned_by(staging_file)),
+            request_id,
+        ):
+            # The end has moved, so the data must be split at another place.
+            end = self.content.known_inode().size
+            read = partial(_read_moved, staging_file, end - staged_at)
+            slices = await self._create_slices(_split_at_chunks(end, end + staging_file.written), read)
+
+    async def _finish_upload(self, staging_file: StagingFile, ranges: list[tuple[int, int]]) -> list[Slice]:
         # `upload_if_full` may have started the upload of the first batch.
         if staging_file in self._uploads:
-            slices = await self._wait_for_upload(staging_file)
-        else:
-            slices = await self._upload(staging_file, ranges)
+            return await self._wait_for_upload(staging_file)
+        return await self._upload(staging_file, ranges)
+
+    async def _commit_batch(self, staging_file: StagingFile, ranges: list[tuple[int, int]], *, is_last: bool) -> None:
+        slices = await self._finish_upload(staging_file, ranges)
         # The quota for staged writes was reserved before they were acknowledged.
         returned_by = self._returned_by(staging_file) if is_last else 0
         command = Write(self.ino, slices, staging_file.time, reserved=True, returned_by=returned_by)
@@ -522,6 +550,7 @@ class OpenFile:
                     _split_at_chunks(end, end + len(data)), partial(_bytes_at, data, end)
                 )
                 if await self._commit(Append(self.ino, slices, time), request_id):
+                    self.has_appended = True
                     return
 
     async def flush_and_execute(self, request_id: int, command: SetAttributes | Allocate) -> Inode:
@@ -573,6 +602,11 @@ def errno_of(error: Exception) -> int:
 def _bytes_at(data: bytes | memoryview, start: int, offset: int, size: int) -> bytes:
     """Return `size` bytes at a file offset from `data`, which begins at the file offset `start`."""
     return bytes(data[offset - start : offset - start + size])
+
+
+def _read_moved(staging_file: StagingFile, distance: int, offset: int, size: int) -> bytes:
+    """Return staged data that is committed at an offset `distance` bytes after the one at which it was staged."""
+    return staging_file.read_verified(offset - distance, size)
 
 
 def _split_at_chunks(start: int, end: int) -> list[tuple[int, int]]:

@@ -156,7 +156,7 @@ class PageCache:
         inode = file.local_view(file.content.known_inode())
         view = file.kernel_view
         # A write that bypasses the page cache raises the size without creating a version until it is committed.
-        return inode.version != view.version or (inode.size > view.size and self._has_caching_handle(file.ino))
+        return inode.version != view.version or (inode.size > view.size and self.has_caching_handle(file.ino))
 
     async def _drop_after(self, file: OpenFile, earlier: asyncio.Task[None] | None) -> None:
         """Drop a file's pages and raise its size in the kernel, after an earlier drop that may have missed a change."""
@@ -217,7 +217,7 @@ class PageCache:
             # The pages include this write. It also keeps one of them locked, so dropping them would deadlock.
             view.is_initialized = True
             view.size = max(view.size, end)
-        elif self._has_caching_handle(ino):
+        elif self.has_caching_handle(ino):
             # The write has bypassed the pages that other handles have cached.
             await self._drop_pages(ino)
         else:
@@ -238,7 +238,8 @@ class PageCache:
             file.kernel_view.version = UNKNOWN_VERSION
         self._tasks.spawn(self._drop_pages(ino))
 
-    def _has_caching_handle(self, ino: int) -> bool:
+    def has_caching_handle(self, ino: int) -> bool:
+        """Return whether a file is open through a handle that uses the page cache."""
         return any(uses_page_cache(handle) for handle in self._handles.by_inode.get(ino, ()))
 
     async def _drop_pages(self, ino: int) -> None:

@@ -160,7 +160,7 @@ def run_session_command(
     _block_on_own_journals(partition, session, session_id, command)
     _check_may_change(partition, session, session_id, command)
     # The mount has reserved quota for this write in advance, so the growth is taken from that reservation.
-    if isinstance(command, Write) and command.reserved:
+    if isinstance(command, (Write, Append)) and command.reserved:
         partition.reserving_session = session_id
     reply = _run_mount_command(stored, partition, session, session_id, command)
     # Every command that depends on a file's content or size returns its inode.
@@ -202,7 +202,8 @@ def _check_may_change(partition: Partition, session: sessions.MountSession, sess
     if partition.state.captures and command.traits.changes is not Changes.NOTHING:
         snapshot_pages.check_not_frozen(partition)
     # The mount was out of contact for so long that the writes which it has buffered are too old to be applied.
-    if session.overdue and isinstance(command, Write):
+    # An append has been buffered only if it uses a reservation.
+    if session.overdue and (isinstance(command, Write) or (isinstance(command, Append) and command.reserved)):
         fail(errno.ETIME)
     # A mount whose lock on the file was revoked must not overwrite the data of the next lock holder.
     if journaled.changes_content(command):

@@ -342,6 +342,9 @@ class FilesystemOperations(Operations):
         return await self._files.read(inode, offset, size, request.flags)
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
+        # Unlike other writes, an append that the previous process has staged must not be made a second time.
+        if request.resent and request.fuse_request_id in self._files.inherited_appends:
+            return len(data)
         # Adding O_DIRECT commits a resent write before it is answered. Otherwise this could happen:
         # 1. The previous process stores the write on the node's disk, and dies before it answers.
         # 2. This process stores the resent write there as a second copy, and answers.

@@ -9,6 +9,10 @@ close and fsync commit the data instead.
 A record whose offset is `_COMMITTED_MARKER` tells the next data process the file offset (u64) below which all earlier
 writes have been committed.
 
+A staging file has either only appends (O_APPEND) or none. Each append follows a record whose offset is
+`_APPEND_MARKER`, and whose data is the ID of its FUSE request (u64). If the kernel resends that request, the next data
+process must not append the data again.
+
 In an encrypted file system, the data of a write is what `FileCipher.seal` returns: a salt, followed by *units* of a
 fixed size that each have an authentication tag and can be decrypted alone. The record has that length.
 
@@ -37,6 +41,7 @@ from curve_storage.fs.protocol.model import PIECE_SIZE, SALT_BYTES, encrypted_si
 _FIELDS: Final = Struct("<QIqI")
 _HEADER_SIZE: Final = _FIELDS.size + 4
 _COMMITTED_MARKER: Final = (1 << 64) - 1
+_APPEND_MARKER: Final = (1 << 64) - 2
 _MAX_VECTOR_LENGTH: Final = 1023
 """One less than IOV_MAX, the most buffers that one system call fills."""
 
@@ -85,6 +90,8 @@ class StagingFile:
             `OpenFile` counts it.
         time: The time of the last write.
         resolved: Whether the writes have been committed or dropped.
+        append_offset: If the writes are appends, the file size that the first one has assumed. Otherwise None.
+        last_append_id: The ID of the FUSE request of the last append, or 0.
     """
 
     def __init__(self, directory: Path, ino: int, number: int) -> None:
@@ -93,6 +100,10 @@ class StagingFile:
         self.extents: ExtentMap[_Record] = ExtentMap()
         self.size = self.written = self.preallocated = self.time = 0
         self.resolved = self._is_corrupt = False
+        self.append_offset: int | None = None
+        self.last_append_id = 0
+        self._marked_id: int | None = None
+        """The request ID in the last append marker, which applies to the write that follows it."""
         self._seed = 0
         self._path = directory / f"{ino}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -118,8 +129,8 @@ class StagingFile:
             is_torn = self.size + _HEADER_SIZE + length > file_size
             if is_torn:
                 break
-            if offset == _COMMITTED_MARKER:
-                self._index_marker(length, checksum)
+            if offset in (_COMMITTED_MARKER, _APPEND_MARKER):
+                self._index_marker(offset, length, checksum)
             else:
                 self._index_write(offset, length, time, checksum)
         if self.size != file_size:
@@ -209,6 +220,19 @@ class StagingFile:
         """Append a write, completely or not at all."""
         self._index_write(offset, len(data), time, self._append(offset, data, time))
 
+    def mark_append(self, request_id: int) -> None:
+        """Record that the next write is an append, and which FUSE request it serves."""
+        data = request_id.to_bytes(8, "little")
+        self._append(_APPEND_MARKER, memoryview(data), 0)
+        self.size += _HEADER_SIZE + len(data)
+        self._marked_id = request_id
+
+    def accepts(self, offset: int, *, is_append: bool) -> bool:
+        """Return whether a write can be added. Appends must be adjacent, because they are committed as one."""
+        if self._marked_id is None:
+            return not is_append or not self.size
+        return is_append and (not self.written or offset == self.extents.end)
+
     def _append(self, offset: int, data: memoryview, time: int) -> int:
         """Write a record at the end of the file, and return the checksum of its data."""
         checksum = _checksum(data)
@@ -236,13 +260,15 @@ class StagingFile:
         # Restore the modification time, because `request_id` depends on it.
         os.utime(self._file, ns=(time, time))
 
-    def _index_marker(self, length: int, checksum: int) -> None:
-        """Process the commit marker at the position `size`, which `mark_committed` has written."""
+    def _index_marker(self, kind: int, length: int, checksum: int) -> None:
+        """Process the marker at the position `size`, which `mark_committed` or `mark_append` has written."""
         data = os.pread(self._file, length, self.size + _HEADER_SIZE)
-        if crc32c(data) == checksum:
+        if crc32c(data) != checksum:
+            self._is_corrupt = True
+        elif kind == _COMMITTED_MARKER:
             self.extents.remove_before(int.from_bytes(data, "little"))
         else:
-            self._is_corrupt = True
+            self._marked_id = int.from_bytes(data, "little")
         self.size += _HEADER_SIZE + length
 
     def _index_write(self, offset: int, length: int, time: int, checksum: int) -> None:
@@ -250,6 +276,10 @@ class StagingFile:
         data_bytes = self._data_length(length)
         self.extents.cover(offset, offset + data_bytes, _Record(offset, data_bytes, self.size + _HEADER_SIZE, checksum))
         self.size += _HEADER_SIZE + length
+        if self._marked_id is not None:
+            self.last_append_id = self._marked_id
+            if self.append_offset is None:
+                self.append_offset = offset
         self.written += data_bytes
         self.time = time
 

@@ -85,7 +85,7 @@ def append(partition: Partition, request: Append) -> InodeReply:
         end += file_slice.length
     if not all(map(slices.is_within_chunk, placed)):
         return InodeReply(errno.ERANGE, inode=inode)
-    return write(partition, Write(request.ino, placed, request.time))
+    return write(partition, Write(request.ino, placed, request.time, returned_by=request.returned_by))
 
 
 def allocate(partition: Partition, request: Allocate) -> InodeReply:

@@ -82,7 +82,8 @@ class Write(BaseCommand[InodeReply], tag=12):
 class Append(BaseCommand[InodeReply], tag=13):
     """Add slices consecutively at the end of the file, ignoring their offsets.
 
-    The slices are those of one write, which the mount splits in two if it expects a chunk boundary within it.
+    The slices are those of one write, or of several staged ones. The mount splits the data in two if it expects a chunk
+    boundary within it. `reserved` and `returned_by` are as in `Write`.
 
     Fails with ERANGE if a slice would cross a chunk boundary there. The reply then contains the inode with the current
     size.
@@ -91,6 +92,8 @@ class Append(BaseCommand[InodeReply], tag=13):
     ino: Number
     slices: Annotated[list[Slice], Meta(min_length=1, max_length=2)]
     time: Time
+    reserved: bool = False
+    returned_by: Number = 0
 
     traits = CommandTraits(
         sender=Sender.WRITING_MOUNT,
