@@ -31,7 +31,8 @@ def _files(seed: int) -> None:
     from tests.simulation.fs import simulation as files_simulation
 
     focuses = {0: "takeover", 1: "node lost", 2: "node cut off", 3: "quotas", 5: "read leases", 7: "snapshots"}
-    files_simulation.run(seed, focus=focuses.get(seed % 10, "coherence" if seed % 10 == 9 else ""))
+    focuses |= {8: "contents", 9: "coherence"}
+    files_simulation.run(seed, focus=focuses.get(seed % 10, ""))
 
 
 def _log(seed: int) -> None:

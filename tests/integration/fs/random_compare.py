@@ -4,12 +4,15 @@ Usage: random_compare.py SEED MOUNT MOUNT LOCAL
 
 Nothing waits, retries or takes a lock between two calls, so each call must see what the previous one has changed, on
 whichever mount. A change is usually preceded and followed by calls that look at the same paths: the first ones fill the
-kernel's caches, and the later ones would be answered from them.
+kernel's caches, and the later ones would be answered from them. Some descriptors and mappings stay open,
+and nothing that is written through a descriptor is flushed on purpose.
 """
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import fcntl
 import mmap
 import os
 import random
@@ -19,6 +22,7 @@ import stat
 import struct
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,8 +42,12 @@ XATTRS = ("user.one", "user.two")
 ACLS = ("system.posix_acl_access", "system.posix_acl_default")
 USER = 65534
 MAX_HELD = 4
+READERS = 3
+MAPPED_BYTES = 64 * PAGE
 BURST = 24
 """The number of files that one mount creates in a row, which is enough for it to request a write-behind lease."""
+FAULTS = "faults"
+"""A file in LOCAL. While it exists, a mount may miss invalidations, so sendfile and kept mappings are not compared."""
 SET_TIMES = 1_000_000
 """Modification times below this many seconds were set explicitly, so they are equal on all file systems."""
 
@@ -49,11 +57,59 @@ Calls = dict[str, Callable[[], object]]
 
 @dataclass(frozen=True)
 class Held:
-    """A file or directory that stays open on one mount and in the local directory."""
+    """A file or directory that stays open on one mount and in the local directory.
+
+    `mappings` has the address of each descriptor's mapping, if it has one. It may reach beyond the file.
+    """
 
     description: str
     shared: int
     local: int
+    mappings: dict[int, int]
+
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+_LIBC.mmap.restype = ctypes.c_void_p
+
+
+def map_file(descriptor: int, protection: int) -> int:
+    """Map MAPPED_BYTES of a file. Unlike the module `mmap`, this neither checks its size nor keeps a descriptor."""
+    address = _LIBC.mmap(None, ctypes.c_size_t(MAPPED_BYTES), protection, mmap.MAP_SHARED, descriptor, ctypes.c_long(0))
+    assert address != ctypes.c_void_p(-1).value, os.strerror(ctypes.get_errno())
+    return int(address)
+
+
+def unmap(address: int) -> None:
+    assert _LIBC.munmap(ctypes.c_void_p(address), ctypes.c_size_t(MAPPED_BYTES)) == 0
+
+
+def send(descriptor: int) -> bytes:
+    """Read a whole file with sendfile(2), for which the kernel does not check the attributes."""
+    copy = os.memfd_create("copy")
+    try:
+        sent = 0
+        while count := os.sendfile(copy, descriptor, sent, 1 << 24):
+            sent += count
+        return os.pread(copy, sent, 0)
+    finally:
+        os.close(copy)
+
+
+def read_concurrently(descriptor: int) -> list[int]:
+    with ThreadPoolExecutor(READERS) as pool:
+        return list(pool.map(lambda _: hash(read_from(descriptor, "buffered")), range(READERS)))
+
+
+def store_and_unmap(descriptor: int, data: bytes) -> None:
+    address = map_file(descriptor, mmap.PROT_READ | mmap.PROT_WRITE)
+    ctypes.memmove(address, data, len(data))
+    unmap(address)
+
+
+def store_under_lock(descriptor: int, address: int, data: bytes) -> None:
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    ctypes.memmove(address, data, len(data))
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
 def write(path: Path, mode: str, offset: int, data: bytes) -> None:
@@ -152,6 +208,7 @@ class Comparison:
         self.rng = random.Random(seed)
         self.mounts = [each / "tree" for each in mounts]
         self.local = local / "tree"
+        self.pause_file = local / FAULTS
         self.held: list[Held] = []
         self._is_local = False
 
@@ -280,15 +337,23 @@ class Comparison:
             return
         side = self.rng.randrange(2)
         is_file = (self.local / path).is_file()
-        flags = self.rng.choice((os.O_RDONLY, os.O_RDWR)) if is_file else os.O_RDONLY
+        flags = (
+            self.rng.choice((os.O_RDONLY, os.O_RDWR, os.O_RDWR, os.O_WRONLY | os.O_APPEND)) if is_file else os.O_RDONLY
+        )
         report(f"mount {side}: keep {path} open with flags {flags}")
         shared, local = (os.open(root / path, flags) for root in (self.mounts[side], self.local))
-        self.held.append(Held(f"descriptor {shared} ({path} on mount {side})", shared, local))
+        mappings = {}
+        if is_file and not flags & os.O_APPEND and self.rng.random() < 0.6:
+            protection = mmap.PROT_READ | (mmap.PROT_WRITE if flags == os.O_RDWR else 0)
+            mappings = {each: map_file(each, protection) for each in (shared, local)}
+        self.held.append(Held(f"descriptor {shared} ({path} on mount {side})", shared, local, mappings))
         if len(self.held) > MAX_HELD:
             self.close(self.held[0])
 
     def close(self, held: Held) -> None:
         self.held.remove(held)
+        for address in held.mappings.values():
+            unmap(address)
         os.close(held.shared)
         os.close(held.local)
 
@@ -307,7 +372,11 @@ class Comparison:
                 "seek to the end": lambda file: os.lseek(file, 0, os.SEEK_END),
                 f"write {offset}+{len(data)} and fsync": lambda file: (os.pwrite(file, data, offset), os.fsync(file)),
                 f"ftruncate {offset}": lambda file: os.ftruncate(file, offset),
+                f"write {offset}+{len(data)}": lambda file: os.pwrite(file, data, offset),
+                f"write {len(data)} twice": lambda file: [os.pwrite(file, data, at) for at in (offset, 0)],
+                "read in several threads": read_concurrently,
             }
+            calls |= self._unchecked_calls(held, status.st_size, data)
         elif status.st_nlink:
             calls["list"] = lambda directory: sorted(os.listdir(directory))
         else:
@@ -318,19 +387,37 @@ class Comparison:
         report(description := f"{name} on {held.description}")
         assert_same(outcome(lambda: calls[name](held.shared)), outcome(lambda: calls[name](held.local)), description)
 
+    def _unchecked_calls(self, held: Held, size: int, data: bytes) -> dict[str, Callable[[int], object]]:
+        """Return the calls that use the cached pages without any request to the mount, if the faults allow them."""
+        if self.pause_file.exists():
+            return {}
+        # The kernel cannot be told that a file has shrunk, so sendfile may add zeros up to the old size.
+        calls: dict[str, Callable[[int], object]] = {"sendfile": lambda file: send(file)[:size]}
+        mapped_size = min(size, MAPPED_BYTES)
+        data = data[:mapped_size]
+        if held.mappings:
+            calls["read the mapping"] = lambda file: ctypes.string_at(held.mappings[file], mapped_size)
+        if fcntl.fcntl(held.local, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDWR:
+            calls[f"store {len(data)} and unmap"] = lambda file: store_and_unmap(file, data)
+            if held.mappings:
+                calls[f"store {len(data)} under a lock"] = lambda file: store_under_lock(
+                    file, held.mappings[file], data
+                )
+        return calls
+
     def step(self) -> None:
         """Make one change, and look at its paths before and after it."""
         rng = self.rng
         paths, changes = rng.choice(
             (self.change_content, self.change_file_name, self.change_directory_name, self.change_attributes)
         )()
-        if rng.random() < 0.25:
+        if rng.random() < 0.35:
             self.hold(paths[0])
         for _ in range(rng.randrange(3)):
             self.compare(self.looks(rng.choice(paths)))
         self.compare(changes, uid=USER if rng.random() < 0.15 else 0)
         for _ in range(rng.randrange(4)):
-            if self.held and rng.random() < 0.35:
+            if self.held and rng.random() < 0.5:
                 self.use(rng.choice((self.held[-1], rng.choice(self.held))))
             else:
                 self.compare(self.looks(rng.choice(paths)))

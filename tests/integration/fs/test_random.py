@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fs import random_concurrent
+from tests.integration.fs import random_compare, random_concurrent
 from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.random_io import READ_MODES
 from tests.integration.fs.space import claim
@@ -130,11 +130,19 @@ def start_comparison(load: Programs, mounted: MountedFilesystem, local: Path) ->
         load.start("look", mount / "tree")
 
 
+def announce_faults(load: Programs, local: Path) -> None:
+    """Make the comparison leave out the calls that a mount which misses invalidations cannot keep up to date."""
+    (local / "local" / random_compare.FAULTS).touch()
+    load.advance(5)
+
+
 def test_two_mounts_give_the_results_of_a_local_directory(
     files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     with programs(tmp_path) as load:
         start_comparison(load, mounted, tmp_path)
+        load.advance(150 * ROUNDS)
+        announce_faults(load, tmp_path)
         for _ in range(ROUNDS // 2):
             load.advance(150)
             kill_a_data_process(files, (mounted.one, mounted.other), load.rng)
@@ -148,6 +156,7 @@ def test_two_mounts_give_the_results_of_a_local_directory_while_leaders_change(
     mounts = (mounted.one, mounted.other)
     with programs(tmp_path) as load:
         start_comparison(load, mounted, tmp_path)
+        announce_faults(load, tmp_path)
         for number in range(ROUNDS):
             load.advance(150)
             leader = files.playground.identity(files.locate(mounted.name)[0][0])

@@ -9,6 +9,7 @@ The model follows fs/fuse in what matters for coherence:
 - An invalidation of a name waits for the lock of its directory, and blocks the thread that sends it meanwhile.
 - The first lookup of a name holds that lock. The revalidation of an expired name does not.
 - A rename moves a name together with its timeout.
+- An invalidation of pages waits for the reads and writes that use them, and writes back the changed ones.
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
-from collections.abc import Callable
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
-from tests.simulation.fs.kernel import Kernel, Seen, decode_attributes, decode_listing
+from tests.simulation.fs.kernel import Handle, Kernel, Seen, decode_attributes, decode_listing
 from tests.simulation.runtime.loop import Process
 
 _NAME_AT = {
@@ -73,6 +77,10 @@ class CachingKernel(Kernel):
         self._attributes: dict[int, _Attributes] = {}
         self._versions = itertools.count(1)
         self._threads = itertools.count(1)
+        self._page_users: Counter[int] = Counter()
+        """For each inode, the number of requests that have locked one of its pages."""
+        self._dirty: dict[int, dict[int, tuple[Handle, bytes]]] = {}
+        """For each inode, the pages that mappings have changed, by their offsets."""
 
     # --- calls -------------------------------------------------------------------------------------------------------
 
@@ -115,6 +123,37 @@ class CachingKernel(Kernel):
             self._process.world.counts["cached attributes"] += 1
             return cached.seen
         return await self.stat(node)
+
+    def store(self, handle: Handle, offset: int, page: bytes) -> None:
+        """Change a page through a mapping, of which the mount does not learn."""
+        self._loop = asyncio.get_running_loop()
+        self._pages.setdefault(handle.node, {})[offset] = page
+        self._dirty.setdefault(handle.node, {})[offset] = handle, page
+
+    async def write_back(self, node: int) -> None:
+        """Send the pages that mappings have changed, as munmap(2) does."""
+        for offset, (handle, page) in self._dirty.pop(node, {}).items():
+            body = abi.IO_IN.pack(handle.number, offset, len(page), abi.WRITE_CACHE, 0, 0, 0) + page
+            with self._using_pages(handle), suppress(OSError):
+                await self._request(Opcode.WRITE, node, body)
+
+    async def read_through(self, handle: Handle, offset: int, size: int) -> bytes:
+        with self._using_pages(handle):
+            return await super().read_through(handle, offset, size)
+
+    async def _write(self, handle: Handle, offset: int, data: bytes) -> None:
+        with self._using_pages(handle):
+            await super()._write(handle, offset, data)
+
+    @contextmanager
+    def _using_pages(self, handle: Handle) -> Iterator[None]:
+        self._loop = asyncio.get_running_loop()
+        users = 0 if handle.flags & (os.O_DIRECT | os.O_APPEND) else 1
+        self._page_users[handle.node] += users
+        try:
+            yield
+        finally:
+            self._page_users[handle.node] -= users
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
@@ -192,8 +231,15 @@ class CachingKernel(Kernel):
     # --- notifications -----------------------------------------------------------------------------------------------
 
     def _notice(self, code: int, body: bytes) -> None:
-        super()._notice(code, body)
         process = self._process
+        if code == abi.Notify.INVAL_INODE and process.threaded:
+            node, offset, _ = abi.NOTIFY_INVAL_INODE.unpack(body)
+            if offset >= 0 and (self._page_users[node] or node in self._dirty):
+                self._invalidate(node)
+                process.world.counts["blocked drops of pages"] += 1
+                process.thread_waits.append(partial(self._drop_pages_later, node))
+                return
+        super()._notice(code, body)
         if code == abi.Notify.INVAL_INODE:
             node = abi.NOTIFY_INVAL_INODE.unpack(body)[0]
             if node not in self._attributes:
@@ -210,6 +256,16 @@ class CachingKernel(Kernel):
             process.thread_waits.append(partial(self._when_unlocked, directory, apply))
         else:
             apply()
+
+    def _drop_pages_later(self, node: int, resume: Callable[[], None]) -> None:
+        async def drop() -> None:
+            await self.write_back(node)
+            while self._page_users[node]:
+                await asyncio.sleep(0.003)
+            self._pages.pop(node, None)
+            resume()
+
+        self._loop.call_soon(lambda: self._loop.create_task(drop()))
 
     def _when_unlocked(self, directory: int, apply: Callable[[], None], resume: Callable[[], None]) -> None:
         if self._held.get(directory):

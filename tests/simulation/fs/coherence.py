@@ -18,19 +18,26 @@ from typing import Any
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fuse.abi import RENAME_EXCHANGE
 from tests.simulation.fs.caching_kernel import CachingKernel
+from tests.simulation.fs.contents import marked, marks
 from tests.simulation.fs.history import Call
+from tests.simulation.fs.kernel import PAGE, Handle
 from tests.simulation.fs.workload import Program, Workload
 from tests.simulation.fs.world import FileNode, FilesWorld
 
 _NAME = b"it"
 _INNER = b"inner"
 _XATTR = b"user.mark"
+_OPEN_SECONDS = 1.0
+"""The seconds for which a descriptor stays open after its use."""
 _MAX_WAITING_LOOKS = 12
 """The number of unanswered looks of a mount at which it stops filling its caches."""
 
 
 class Subject:
     """Something in its own directory that has a version. Subclasses mostly use an inode's group ID as the version."""
+
+    is_unflushed = False
+    """Whether a change leaves its data unflushed, so that a long outage of its mount can lose or delay it."""
 
     def __init__(self, directory: int) -> None:
         self.directory = directory
@@ -39,6 +46,8 @@ class Subject:
         """The last change that has returned. Its result is the version."""
         self.is_busy = False
         """Whether a change is in progress. After one with an unknown outcome, the subject is not changed again."""
+        self.closing: set[asyncio.Task[None]] = set()
+        """The tasks that close the handles which a change or a look has left open."""
 
     async def prepare(self, kernel: CachingKernel) -> None:
         await self._create(kernel, _NAME, 0)
@@ -177,6 +186,105 @@ class Listed(Subject):
         return max(map(int, await kernel.listing(self.directory)))
 
 
+class Content(Subject):
+    """The first page of a file is overwritten and closed. Readers open the file each time."""
+
+    async def prepare(self, kernel: CachingKernel) -> None:
+        self.node = await self._create(kernel, _NAME, 0)
+
+    async def change(self, kernel: CachingKernel, number: int) -> int:
+        handle = await kernel.open(self.node, os.O_RDWR)
+        await kernel.write(handle, 0, marked(number, PAGE))
+        await self._after_write(kernel, handle)
+        return number
+
+    async def _after_write(self, kernel: CachingKernel, handle: Handle) -> None:
+        await kernel.flush(handle)
+        await kernel.release(handle)
+
+    async def look(self, kernel: CachingKernel) -> int:
+        handle = await kernel.open(self.node, os.O_RDONLY)
+        try:
+            return await self.read(kernel, handle)
+        finally:
+            self.close_after(0.0, kernel, handle)
+
+    async def read(self, kernel: CachingKernel, handle: Handle) -> int:
+        """Return the version as read(2) does, which checks the attributes first."""
+        await kernel.cached_stat(self.node)
+        return await self.send(kernel, handle)
+
+    async def send(self, kernel: CachingKernel, handle: Handle) -> int:
+        """Return the version as sendfile(2) does, which uses the cached pages without any check."""
+        return max(marks(await kernel.read(handle, 0, PAGE)) or [0])
+
+    def close_after(self, seconds: float, kernel: CachingKernel, handle: Handle) -> None:
+        async def close() -> None:
+            await asyncio.sleep(seconds)
+            with suppress(OSError):
+                await kernel.flush(handle)
+            await kernel.release(handle)
+
+        self.closing.add(task := asyncio.create_task(close()))
+        task.add_done_callback(self.closing.discard)
+
+
+class Unflushed(Content):
+    """The first page of a file is overwritten through a descriptor that stays open."""
+
+    is_unflushed = True
+
+    async def _after_write(self, kernel: CachingKernel, handle: Handle) -> None:
+        self.close_after(_OPEN_SECONDS, kernel, handle)
+
+
+class UnflushedSize(Unflushed):
+    """A file is extended through a descriptor that stays open. Programs find its size in a listing."""
+
+    async def change(self, kernel: CachingKernel, number: int) -> int:
+        handle = await kernel.open(self.node, os.O_WRONLY)
+        await kernel.write_through(handle, number - 1, b"x")
+        await self._after_write(kernel, handle)
+        return number
+
+    async def look(self, kernel: CachingKernel) -> int:
+        await kernel.listing(self.directory)
+        return (await kernel.cached_stat(self.node)).size
+
+
+class KeptOpen(Unflushed):
+    """The first page of a file is overwritten while readers keep the file open."""
+
+    def __init__(self, directory: int) -> None:
+        super().__init__(directory)
+        self._handles: dict[CachingKernel, Handle] = {}
+
+    async def look(self, kernel: CachingKernel) -> int:
+        handle = self._handles.pop(kernel, None) or await kernel.open(self.node, os.O_RDONLY)
+        try:
+            return await self.read(kernel, handle)
+        finally:
+            self._keep(kernel, handle)
+
+    def _keep(self, kernel: CachingKernel, handle: Handle) -> None:
+        """Leave a handle for the next look, and close it if none has taken it soon."""
+
+        async def close_if_unused() -> None:
+            await asyncio.sleep(_OPEN_SECONDS)
+            if self._handles.get(kernel) is kept:
+                del self._handles[kernel]
+                await kernel.release(handle)
+
+        if kernel in self._handles:
+            self.close_after(0.0, kernel, handle)
+            return
+        # The copy tells this turn from a later one with the same handle.
+        self._handles[kernel] = kept = Handle(*handle)
+        self.closing.add(task := asyncio.create_task(close_if_unused()))
+        task.add_done_callback(self.closing.discard)
+
+
+CONTENT_SUBJECTS = (Content, Unflushed, UnflushedSize, KeptOpen)
 SUBJECTS = (Owner, DirectoryOwner, Size, Links, Replaced, Recreated, Xattr, Rotated, Listed)
 
 
@@ -187,6 +295,8 @@ def kernel_of(node: FileNode) -> CachingKernel:
 
 class CoherenceWorkload(Workload):
     """One mount at a time changes each test file or directory, while all mounts read it through their kernel caches."""
+
+    kinds: tuple[type[Subject], ...] = SUBJECTS
 
     def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
         super().__init__(world, nodes, patient=patient, busy=busy)
@@ -214,7 +324,7 @@ class CoherenceWorkload(Workload):
     async def prepare(self) -> None:
         while len(self.prepared) < len(self.homes) - 1:
             await asyncio.sleep(0.05)
-        self.subjects = [await self.add(kind, self.world.nodes[0]) for kind in SUBJECTS]
+        self.subjects = [await self.add(kind, self.world.nodes[0]) for kind in self.kinds]
 
     async def add(self, kind: type[Subject], node: FileNode) -> Subject:
         kernel = kernel_of(node)
@@ -240,7 +350,10 @@ class CoherenceWorkload(Workload):
                     self._look_everywhere(subject)
             if rng.random() < 0.2:
                 await program.sync(0, program.kernel.sync_directory(subject.directory))
-        while self._looks.get(program.mount):
+        loop = asyncio.get_running_loop()
+        while self._looks.get(program.mount) or any(
+            task.get_loop() is loop for subject in self.subjects for task in subject.closing
+        ):
             await asyncio.sleep(0.1)
 
     async def _keep_looking(self, program: Program) -> None:
@@ -299,7 +412,8 @@ class CoherenceWorkload(Workload):
             self._suspect(subject, call, f"a call does not see a change that had returned ({returned})")
 
     def _suspect(self, subject: Subject, call: Call, what: str) -> None:
-        if any(each.mount in self._may_lose_changes for each in subject.changes) and self.ready:
+        may_be_lost = subject.is_unflushed or any(each.mount in self._may_lose_changes for each in subject.changes)
+        if may_be_lost and self.ready:
             self._stale.append((subject, call, what))
         else:
             self.world.fail(f"{what}: {call}")
@@ -308,6 +422,15 @@ class CoherenceWorkload(Workload):
         super().check()
         history = self.world.history
         for subject, call, what in self._stale:
+            outages = [each for change in subject.changes for each in history.silent(change.mount)]
+            if subject.is_unflushed and any(each.start < call.done for each in outages):
+                continue
             unsafe = [each for each in subject.changes if each.mount in self._may_lose_changes]
             if not any(loss.start < call.done for each in unsafe for loss in history.losses(each)):
                 raise call.broken(what)
+
+
+class ContentWorkload(CoherenceWorkload):
+    """The subjects are the contents of files, which writers and readers keep open."""
+
+    kinds = CONTENT_SUBJECTS

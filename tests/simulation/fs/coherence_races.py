@@ -46,6 +46,10 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         usual = (network.jitter, network.duplicates)
         network.jitter = 0.0
         network.duplicates = 0.0
+        await self._run_scenarios()
+        network.jitter, network.duplicates = usual
+
+    async def _run_scenarios(self) -> None:
         await self._run("every kind of change", self._plain, *SUBJECTS)
         await self._run("a slow thread", self._slow_thread, Owner, Recreated)
         for scenario in (self._slow_thread_and_new_leader, self._slow_thread_elsewhere):
@@ -62,7 +66,6 @@ class CoherenceRaceWorkload(CoherenceWorkload):
         await self._run("a crash with a write lease", self._crash_with_write_lease, Replaced)
         await self._run("two changes", self._overlapping_changes, Owner)
         await self._run("a dead mount", self._dead_reader, Owner)
-        network.jitter, network.duplicates = usual
 
     async def _run(self, name: str, scenario: Callable[[Subject], Awaitable[None]], *kinds: type[Subject]) -> None:
         for kind in kinds:

@@ -30,8 +30,9 @@ from tests.simulation.cluster.simulation import ClusterRun
 from tests.simulation.cluster.workload import Director
 from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs import store as files_store
-from tests.simulation.fs.coherence import CoherenceWorkload
+from tests.simulation.fs.coherence import CoherenceWorkload, ContentWorkload
 from tests.simulation.fs.coherence_races import CoherenceRaceWorkload
+from tests.simulation.fs.content_races import ContentRaceWorkload
 from tests.simulation.fs.databases import DatabaseWorkload
 from tests.simulation.fs.exclusive_access import ExclusiveAccessWorkload
 from tests.simulation.fs.hostile import HostileClient
@@ -75,6 +76,8 @@ _WORKLOADS = {
     "databases": DatabaseWorkload,
     "lock queues": LockQueueWorkload,
     "exclusive access": ExclusiveAccessWorkload,
+    "contents": ContentWorkload,
+    "content races": ContentRaceWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
     "recalled lease": RecalledLeaseWorkload,
@@ -391,7 +394,7 @@ class FilesLife(ClusterRun):
             world.chunkservers += [StorageMachine(world, number) for number in range(1, 4) if not volumes]
             world.object_servers = ObjectServers(world)
             volumes = False
-        nodes = 3 if workload in (CoherenceRaceWorkload, LockQueueWorkload) else nodes
+        nodes = 3 if issubclass(workload, (CoherenceRaceWorkload, LockQueueWorkload)) else nodes
         self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
         # The scripted scenarios need a mount that takes leases.
@@ -569,6 +572,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "coherence": the kernels cache names and attributes, and every change must be seen everywhere at once.
     - "databases": the mounts take turns with a database that only one of them may have open.
     - "lock queues": a script checks the order of lock waiters, and then most lock requests are blocking.
+    - "contents": the same for the contents of files that writers and readers keep open.
     - "locks": the mounts compete for locks on a few files.
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.
@@ -578,7 +582,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "stores": stores are added and drained, and unchanged files move to a cold store.
     - "tree walks": the mounts also change and remove whole trees, and so lease inodes in advance.
     - "recalled lease", "stale lease", "stale read lease", "maintenance races", "coherence races", "exclusive access":
-      the scenario in the module of that name runs first.
+      the scenario in the module of that name runs first. So does that of "content races".
 
     With every fourth seed above FIXED_SEEDS, the file system is encrypted and its master key is rotated.
 

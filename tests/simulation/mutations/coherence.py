@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partialmethod
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from curve_storage.fs.client import filesystem
+from curve_storage.fs.client.data.staging import StagingFile
+from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.open_file import OpenFile
+from curve_storage.fs.client.page_cache import PageCache
+from curve_storage.fs.client.read_cache import inodes
 from curve_storage.fs.metadata.commands import CommandOutcome
-from curve_storage.fs.metaserver import cache_holders, state_machine
+from curve_storage.fs.metadata.ops import delegations
+from curve_storage.fs.metaserver import cache_holders, service, state_machine
 from curve_storage.fs.metaserver.cache_holders import CacheHolders
+from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.pending_replies import PendingReplies
 from curve_storage.fs.protocol.requests.leases import AcquireLease
 from tests.simulation.mutations.registry import FILES, mutation
 
 _RACES = "coherence races"
+_CONTENT = "content races"
 
 
 def _alter_outcomes(patch: pytest.MonkeyPatch, alter: Callable[[Any, CommandOutcome], CommandOutcome]) -> None:
@@ -91,3 +102,79 @@ def late_replies_are_not_held(patch: pytest.MonkeyPatch) -> None:
 @mutation("The leader does not wait for an invalidation that a mount reports as unfinished", FILES, _RACES)
 def unfinished_invalidations_expire(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(cache_holders, "MAX_WAIT_SECONDS", 0.0)
+
+
+# --- file contents ---------------------------------------------------------------------------------------------------
+
+
+async def _nothing(*_: Any) -> None:
+    pass
+
+
+@mutation("A request for a file does not recall its write delegation", FILES, _CONTENT)
+def write_delegations_are_not_recalled(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(delegations, "check_reply", lambda *_: None)
+
+
+@mutation("A file is delegated although another mount has it open", FILES, _CONTENT)
+def open_files_are_delegated(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(CacheHolders, "is_open_elsewhere", lambda *_: False)
+
+
+@mutation("A delegation is kept although a mount reports the file as open during the grant", FILES, _CONTENT)
+def grants_ignore_late_opens(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(service, "_reply", lambda request, holders, command, result: request.reply(b"", result))
+
+
+@mutation("A delegated file is cached under a read lease", FILES, _CONTENT)
+def delegated_files_are_leasable(patch: pytest.MonkeyPatch) -> None:
+    original = inodes.is_leasable
+    patch.setattr(inodes, "is_leasable", lambda inode: original(replace(inode, delegated_to=0)))
+
+
+@mutation("A mount that is cut off keeps its write delegations", FILES, _CONTENT)
+def abandoned_delegations_are_kept(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(delegations, "LEASE_TTL", 1000.0)
+
+
+@mutation("The leader does not invalidate a file that a mount has open but has not used lately", FILES, _CONTENT)
+def open_files_are_not_held(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(cache_holders._OpenFiles, "has_any", lambda *_: False)
+
+
+@mutation("A mount does not check its open files after a gap in its polls", FILES, _CONTENT)
+def gaps_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    original = InvalidationPoller._start_invalidations
+    patch.setattr(InvalidationPoller, "_start_invalidations", lambda self, reply, _: original(self, reply, set()))
+
+
+@mutation("A reply with attributes does not wait until the outdated pages have been dropped", FILES, _CONTENT)
+def attributes_overtake_the_drop_of_pages(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PageCache, "drop_if_stale", _nothing)
+
+
+@mutation("An invalidation waits for a page that a write has locked", FILES, _CONTENT)
+def invalidations_wait_for_writes(patch: pytest.MonkeyPatch) -> None:
+    original = filesystem.OpenFileGuard.__init__
+    patch.setattr(filesystem.OpenFileGuard, "__init__", lambda self, files, file, _: original(self, files, file, False))
+
+
+@mutation("The pages that a mapping has changed are not written back for the next lock holder", FILES, _CONTENT)
+def mapped_pages_are_not_written_back(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PageCache, "write_back", _nothing)
+
+
+@mutation("A file is renamed before its data is stored", FILES, _CONTENT)
+def renames_do_not_flush(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Filesystem, "flush_by_name", _nothing)
+
+
+@mutation("Staged appends are committed at the offset that the mount has assumed", FILES, _CONTENT)
+def appends_are_committed_as_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OpenFile, "_commit_appends", partialmethod(OpenFile._commit_batch, is_last=True))
+
+
+@mutation("A new data process appends again what its predecessor has staged", FILES, _CONTENT)
+def resent_appends_are_repeated(patch: pytest.MonkeyPatch) -> None:
+    original = StagingFile.mark_append
+    patch.setattr(StagingFile, "mark_append", lambda self, request_id: original(self, 0))

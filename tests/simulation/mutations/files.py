@@ -95,7 +95,7 @@ def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "open", open_)
 
 
-@mutation("A lock is released before the data written under it is stored", FILES, "locks")
+@mutation("A lock is released before the data written under it is stored", FILES, "content races")
 def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LockManager, "_flush", _nothing)
 

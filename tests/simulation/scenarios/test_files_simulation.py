@@ -121,6 +121,20 @@ def test_changes_are_seen_on_every_mount_under_random_faults() -> None:
     assert all(total[kind] for kind in kinds), total
 
 
+def test_every_write_that_has_returned_is_seen_through_open_files() -> None:
+    assert simulation.run(1, 0, focus="content races").world.counts["blocked drops of pages"]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.slow
+def test_contents_are_seen_on_every_mount_under_random_faults() -> None:
+    kinds = ("reads of pages", "blocked drops of pages", "new leader", "takeover", "pause")
+    total: Counter[str] = Counter()
+    for seed in range(1, 7):
+        total += simulation.run(seed, 150, focus="contents").world.counts
+    assert all(total[kind] for kind in kinds), total
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_maintenance_that_races_with_mounts_loses_nothing(seed: int) -> None:
     simulation.run(seed, 0, focus="maintenance races")

@@ -1,0 +1,121 @@
+"""Test that a write which has returned is seen on the other mount, however the file is handed over or read."""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+import resource
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
+from curve_storage.units import MiB
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
+from tests.integration.fs.random_compare import send
+from tests.integration.fs.random_io import opened
+
+pytestmark = [pytest.mark.etcd, pytest.mark.root]
+
+MAPPING_WRITER = """
+import ctypes, os, sys
+libc, size = ctypes.CDLL(None), int(sys.argv[2])
+libc.mmap.restype = ctypes.c_void_p
+file = os.open(sys.argv[1], os.O_CREAT | os.O_RDWR)
+os.ftruncate(file, size)
+address = libc.mmap(None, ctypes.c_size_t(size), 3, 1, file, ctypes.c_long(0))
+os.close(file)
+ctypes.memset(address, ord("x"), size)
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("mode", ["wb", "ab"])
+def test_writes_to_an_open_file_are_seen(here: Path, there: Path, mode: str) -> None:
+    with open(here / "file", mode, buffering=0) as file:
+        for count in range(1, 4):
+            file.write(b"one")
+            file.write(b"two")
+            assert [each.stat().st_size for each in os.scandir(there)] == [6 * count]
+            assert (there / "file").read_bytes() == b"onetwo" * count
+
+
+def test_file_that_is_renamed_while_open_has_its_data(here: Path, there: Path) -> None:
+    (here / "config").write_text("old")
+    with open(here / "config.tmp", "wb", buffering=0) as file:
+        file.write(b"new")
+        os.rename(here / "config.tmp", here / "config")
+        assert (there / "config").read_bytes() == b"new"
+
+
+def test_mapped_data_is_seen_after_the_writer_has_exited(here: Path, there: Path) -> None:
+    subprocess.run([sys.executable, "-S", "-c", MAPPING_WRITER, here / "file", str(8 * MiB)], check=True)
+    assert (there / "file").read_bytes().count(b"x") == 8 * MiB
+
+
+@pytest.mark.parametrize("is_open_there", [True, False])
+def test_mapped_data_is_seen_by_the_next_lock_holder(here: Path, there: Path, is_open_there: bool) -> None:
+    with open(here / "table", "w+b", buffering=0) as file:
+        file.write(b"..")
+        with open(there / "table" if is_open_there else os.devnull, "rb"), mmap.mmap(file.fileno(), 0) as mapping:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            mapping[0:1] = b"A"
+            fcntl.flock(file, fcntl.LOCK_UN)
+            with open(there / "table", "r+b", buffering=0) as other:
+                fcntl.flock(other, fcntl.LOCK_EX)
+                assert other.read(1) == b"A"
+                other.write(b"B")
+            assert mapping[:] == b"AB"
+    assert (there / "table").read_bytes() == b"AB"
+
+
+@pytest.mark.parametrize("idle", [0, 2 * HOLD_SECONDS])
+def test_sendfile_and_mappings_of_an_open_file_see_a_change(here: Path, there: Path, idle: float) -> None:
+    (here / "page").write_bytes(b"version 1")
+    with open(there / "page", "rb") as file, mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ) as mapping:
+        assert send(file.fileno()) == b"version 1"
+        time.sleep(idle)
+        with open(here / "page", "r+b", buffering=0) as writer:
+            writer.write(b"Version 2, longer")
+            assert (mapping[:], send(file.fileno())) == (b"V", b"Version 2, longer")
+            writer.truncate(4)
+            assert send(file.fileno()) == b"Vers"
+
+
+def test_two_writers_of_partial_pages_do_not_wait_for_each_other(here: Path, there: Path) -> None:
+    """Such a write keeps its page locked, which the kernel needs in order to drop it for the other writer."""
+    (here / "file").write_bytes(bytes(MiB))
+
+    def write(directory: Path, first: int) -> None:
+        with opened(directory / "file", os.O_RDWR) as file:
+            for offset in range(first, 200, 2):
+                began = time.monotonic()
+                os.pwrite(file, b"%d" % first, offset)
+                assert time.monotonic() - began < 4
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(write, (here, there), (0, 1)))
+    assert (here / "file").read_bytes()[:200] == (there / "file").read_bytes()[:200] == b"01" * 100
+
+
+def test_further_opens_keep_the_pages_of_a_mapped_file(here: Path, there: Path) -> None:
+    (here / "model").write_bytes(b"x" * MiB)
+    with open(there / "model", "rb") as first:
+        first.read()
+        with opened(there / "model", os.O_RDONLY) as second, mmap.mmap(second, 0, prot=mmap.PROT_READ) as mapping:
+            before = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+            assert mapping[:] == b"x" * MiB
+            assert resource.getrusage(resource.RUSAGE_THREAD).ru_majflt == before
+
+
+def test_next_data_process_commits_staged_writes_for_a_reader(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    with open(mounted.one / "log", "ab", buffering=0) as file:
+        file.write(b"one")
+        file.write(b"two")
+        files.kill(files.data_process(mounted.one))
+        assert (mounted.other / "log").read_bytes() == b"onetwo"
