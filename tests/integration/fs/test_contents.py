@@ -113,6 +113,17 @@ def test_further_opens_keep_the_pages_of_a_mapped_file(here: Path, there: Path) 
             assert resource.getrusage(resource.RUSAGE_THREAD).ru_majflt == before
 
 
+def test_own_write_keeps_the_pages(here: Path) -> None:
+    (here / "database").write_bytes(b"x" * 4 * MiB)
+    with open(here / "database", "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapping:
+        assert os.pread(file.fileno(), 4 * MiB, 0) == b"x" * 4 * MiB
+        os.pwrite(file.fileno(), b"y", 0)
+        assert os.pread(file.fileno(), 2, 0) == b"yx"
+        before = resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+        assert mapping[:].count(b"x") == 4 * MiB - 1
+        assert resource.getrusage(resource.RUSAGE_THREAD).ru_majflt == before
+
+
 def test_next_data_process_commits_staged_writes_for_a_reader(files: FsPlayground, mounted: MountedFilesystem) -> None:
     with open(mounted.one / "log", "ab", buffering=0) as file:
         file.write(b"one")

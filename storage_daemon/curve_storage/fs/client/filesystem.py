@@ -240,8 +240,8 @@ class Filesystem:
     async def open(self, request_id: int, ino: int, flags: int, likely_size: int = 0) -> tuple[int, bool]:
         """Open a file, and return its handle and whether the kernel may keep its cached pages.
 
-        As on a local file system, this succeeds even if the file has been unlinked since its lookup. `likely_size` only
-        decides whether the slices are fetched at once.
+        As on a local file system, this succeeds even if the file has been unlinked since its lookup. `likely_size` is
+        the size that the kernel has last received, or 0. It decides whether the slices are fetched at once.
         """
         slices: SlicesReply | None = None
         is_small = 0 < likely_size <= _MAX_PRELOADED_SIZE
@@ -256,7 +256,7 @@ class Filesystem:
             # A negative time means that garbage collection has begun to remove the file.
             if inode.last_open_time < 0 and ino not in self.handles.by_inode:
                 raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-            handle, keep_pages = self.add_handle(request_id, inode, flags)
+            handle, keep_pages = self.add_handle(request_id, inode, flags, likely_size)
             if slices is not None:
                 file.content.preload(slices)
         return handle, keep_pages
@@ -271,14 +271,14 @@ class Filesystem:
                     if each.length <= MAX_JOURNALED_DATA:
                         self.objects.downloads.prefetch(ino, each)
 
-    def add_handle(self, request_id: int, inode: Inode, flags: int) -> tuple[int, bool]:
+    def add_handle(self, request_id: int, inode: Inode, flags: int, kernel_size: int) -> tuple[int, bool]:
         """Record an open file, and return its handle and whether the kernel may keep its cached pages.
 
-        A resent request gets the same handle.
+        A resent request gets the same handle. `kernel_size` is the file size that the kernel has last received.
         """
         handle = encode_handle(request_id, flags)
         with self.using(inode.ino) as file:
-            keep_pages = self.pages.before_open(file, inode)
+            keep_pages = self.pages.before_open(file, inode, kernel_size)
             self.handles.on_open(inode.ino, handle)
         self._invalidate_blocks(inode, handle)
         # With staged writes, `inode` is the local view, which must not be mistaken for the committed state.

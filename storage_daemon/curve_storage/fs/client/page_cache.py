@@ -10,6 +10,8 @@ open. The mount learns of a new version in two ways:
   that reply. This covers read(2) even if the mount was frozen or cut off from the leader, or could not wait for the
   kernel in `revalidate`.
 
+The kernel also drops all pages when it sees a new mtime, even after its own write. `spare_pages` postpones that.
+
 The kernel pads the last page of a file with zeros. If the file grows while that page is cached, readers get the padding
 as content. The pages must therefore be dropped before the kernel learns of a larger size that it did not write itself.
 
@@ -33,11 +35,14 @@ from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.attributes import GetInode
+from curve_storage.units import KiB
 
 MAX_REMEMBERED_FILES: Final = 16384
 """The maximum number of closed files about which a mount remembers something."""
 MAX_REVALIDATION_SECONDS: Final = 5.0
 """Seconds for which another mount's change waits for the kernel to drop a file's pages."""
+_BYTES_PER_CHECK: Final = 128 * KiB
+"""Fetching this much of a file again costs at least as much as one request of the kernel for the attributes."""
 _CHECK_SECONDS: Final = 0.002
 """Seconds between two checks of whether a revalidation may be waiting for the change that waits for it."""
 
@@ -87,16 +92,17 @@ class PageCache:
         """Return whether the kernel probably has pages of a file."""
         return ino in self._released_versions or ino in self._handles.by_inode
 
-    def before_open(self, file: OpenFile, inode: Inode) -> bool:
+    def before_open(self, file: OpenFile, inode: Inode, kernel_size: int) -> bool:
         """Return whether the kernel may keep its pages of a file that is being opened. If not, it will drop them.
 
-        Call it before the handle is added to the handle table.
+        Call it before the handle is added to the handle table. `kernel_size` is the size that the kernel has last got.
         """
         view = file.kernel_view
         if inode.ino not in self._handles.by_inode:
             view.is_initialized = self._released_versions.pop(inode.ino, None) == inode.version
             view.version = inode.version
             view.size = inode.size
+            view.is_size_exact = kernel_size == inode.size
         return view.has_pages_of(inode.version)
 
     def on_used(self, ino: int, handle: int) -> None:
@@ -144,6 +150,7 @@ class PageCache:
         view = file.kernel_view
         if self._is_stale(file):
             view.version = file.content.known_inode().version
+            view.is_size_exact = False
             if not view.is_drop_queued:
                 view.is_drop_queued = True
                 view.drop = self._tasks.spawn(self._drop_after(file, view.drop))
@@ -194,6 +201,8 @@ class PageCache:
         if file is None or file.content.inode is None:
             return
         view = file.kernel_view
+        view.spared_checks = 0
+        view.is_size_exact = self.is_current(inode.ino) and (view.is_size_exact or not file.changes_in_progress)
         if inode.size >= view.size:
             await self.update(file)
         else:
@@ -217,12 +226,30 @@ class PageCache:
             # The pages include this write. It also keeps one of them locked, so dropping them would deadlock.
             view.is_initialized = True
             view.size = max(view.size, end)
+            view.spared_checks = view.size // _BYTES_PER_CHECK
         elif self.has_caching_handle(ino):
             # The write has bypassed the pages that other handles have cached.
             await self._drop_pages(ino)
         else:
             # There may be pages from an earlier open, which the next open must not keep.
             view.is_initialized = False
+
+    def spare_pages(self, ino: int) -> Inode | None:
+        """Make the kernel ignore the reply to its check before a read, if only its own writes have changed the file.
+
+        It then keeps its pages, but checks again before the next read. That ends when these checks have cost as much as
+        fetching the file again would. Returns an inode for the reply, or None if the kernel needs the real attributes.
+        """
+        file = self._files.get(ino)
+        if file is None or not (file.kernel_view.spared_checks and file.kernel_view.is_size_exact):
+            return None
+        # Only the delegation shows, without a request, that no other mount has changed the file.
+        if not (file.may_stage and self.is_current(ino)):
+            return None
+        file.kernel_view.spared_checks -= 1
+        # The kernel discards a reply if the inode was invalidated after the request began.
+        self.kernel.invalidate_attributes(ino)
+        return file.local_view(file.content.known_inode())
 
     async def write_back(self, ino: int) -> None:
         """Make the kernel send the pages that memory mappings have changed. It can only do that by dropping all."""

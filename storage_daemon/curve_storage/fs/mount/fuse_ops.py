@@ -67,6 +67,7 @@ _ATIME_NOW: Final = int(SetAttr.ATIME_NOW)
 _MTIME_NOW: Final = int(SetAttr.MTIME_NOW)
 _EXPIRE_ONLY: Final = int(Init.HAS_EXPIRE_ONLY)
 _KILLPRIV: Final = int(Init.HANDLE_KILLPRIV_V2)
+_GETATTR_FH: Final = 1
 _KEEP_CACHE: Final = int(abi.Open.KEEP_CACHE)
 _DIRECT_IO: Final = int(abi.Open.DIRECT_IO)
 
@@ -221,7 +222,7 @@ class FilesystemOperations(Operations):
         return replies.entry(inode, 0.0, 0.0, links=1) + opened
 
     def _open_new(self, request: Request, inode: Inode, flags: int, requested_at: float) -> bytes:
-        handle, _ = self._files.add_handle(request.fuse_request_id, inode, flags)
+        handle, _ = self._files.add_handle(request.fuse_request_id, inode, flags, inode.size)
         # A resent request gets the original reply, whose delegation may have ended since.
         if inode.delegated_to and not request.resent:
             self._files.files[inode.ino].delegation.on_confirmed(requested_at)
@@ -287,6 +288,9 @@ class FilesystemOperations(Operations):
 
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         caching = self._cache.begin(request)
+        # The kernel names a handle when it checks the attributes for itself, and not for stat(2).
+        if body and body[0] & _GETATTR_FH and (spared := self._files.pages.spare_pages(ino)) is not None:
+            return replies.attributes(spared, 0.0)
         # An inode that another mount keeps changing is not cached for a while, so that those changes need not wait.
         may_cache = self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not may_cache))
@@ -333,7 +337,6 @@ class FilesystemOperations(Operations):
 
     async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
-        # The size is only a hint for prefetching.
         handle, keep_pages = await self._files.open(request.fuse_request_id, ino, flags, self._cache.recent_size(ino))
         return _encode_open_reply(handle, flags, keep_pages=keep_pages)
 

@@ -12,6 +12,7 @@ import pytest
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
+from curve_storage.units import MiB
 
 THREAD = 100
 
@@ -126,3 +127,29 @@ async def test_reply_to_setattr_is_not_cached_while_the_pages_are_outdated(reade
     assert await timeout_of_setattr() == 1
     await reader.change_elsewhere(b"new")
     assert await timeout_of_setattr() == 0
+
+
+@pytest.mark.parametrize("end", ["stat", "recall", "many reads"])
+async def test_own_write_keeps_the_pages_until(world: Any, end: str) -> None:
+    reader = Reader(world)
+    requests = reader.mount.requests
+    requests._cache._now = lambda: 1.0
+    await reader.open(os.O_RDWR)
+    write = requests.write(Request(1000, False, 0, 0, THREAD), reader.ino, reader.handle, MiB, memoryview(b"x"))
+    await asyncio.create_task(write)
+    reader.files.kernel.invalidate_attributes = reader.notified.append
+
+    async def is_check_spared() -> bool:
+        reader.notified.clear()
+        await requests._getattr(Request(0, False, 0, 0, THREAD), reader.ino, memoryview(b"\1" + bytes(15)))
+        return reader.notified == [reader.ino]
+
+    assert await is_check_spared() and await is_check_spared()
+    if end == "stat":
+        await reader.getattr()
+    elif end == "recall":
+        await world.mount(2).read()
+    else:
+        for _ in range(6):
+            assert await is_check_spared()
+    assert not await is_check_spared()
