@@ -123,6 +123,8 @@ class Filesystem:
         self.pages = PageCache(self.files, self.handles, metadata, self._tasks)
         self.unlinked = UnlinkedFiles(self.handles, metadata)
         self._write_errors = WriteErrors(self.handles, metadata)
+        self.has_kernel = False
+        """Whether `kernel` has been set."""
         self.delegated_lock_requests = 0
         """The number of changes of locks that needed no metaserver. See `lock_delegations`."""
         self.recalled_delegations = 0
@@ -159,6 +161,7 @@ class Filesystem:
     @kernel.setter
     def kernel(self, kernel: KernelNotifier) -> None:
         self.pages.kernel = kernel
+        self.has_kernel = True
 
     @property
     def settled(self) -> bool:

@@ -96,7 +96,9 @@ class InvalidationPoller:
         # Each poll reminds the leader of them.
         late_inos = self._cache.late_inodes(partition_ino)
         partition = partition_ino >> INO_BITS
-        open_inos = {ino for ino in self._files.handles.by_inode if ino >> INO_BITS == partition}
+        # A new data process polls before it can reach the kernel. It revalidates the open files when it reports them.
+        handles = self._files.handles.by_inode if self._files.has_kernel else {}
+        open_inos = {ino for ino in handles if ino >> INO_BITS == partition}
         may_be_cached = bool(late_inos or open_inos) or self._now() < self._watch_until[partition_ino]
         # The leader should also hear that the last file has been closed.
         if not (may_be_cached or state.tasks or state.open_inos):
@@ -135,7 +137,8 @@ class InvalidationPoller:
         # The number is 0 if the poll has ended without an invalidation.
         if reply.number:
             state.number = reply.number
-        for ino in reply.recalled:
+        # A recall that is ignored here will be repeated.
+        for ino in reply.recalled if self._files.has_kernel else []:
             self._files.on_recalled(ino)
         if started := self._start_invalidations(reply, open_inos):
             state.tasks.update(started)
@@ -150,7 +153,7 @@ class InvalidationPoller:
             # `attributes` are the changed inodes, and `names` those whose cached names may no longer be valid.
             remaining = {*reply.attributes, *reply.names}
             started[self._files.start(self._cache.invalidate(reply.attributes, reply.names, remaining))] = remaining
-        suspects = {ino for ino in reply.attributes if ino in self._files.files}
+        suspects = {ino for ino in reply.attributes if self._files.has_kernel and ino in self._files.files}
         # Without a list at the leader, a further change could be missed after the revalidation. The next poll sends it.
         if reply.has_gap and reply.open_list:
             suspects |= open_inos

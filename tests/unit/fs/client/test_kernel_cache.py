@@ -52,6 +52,7 @@ class Mount:
             kernel=SimpleNamespace(invalidate_attributes=self.notified.append),
             expire_names=self._expire_names,
             start=self._start,
+            has_kernel=True,
             files={},
             handles=SimpleNamespace(by_inode={}),
         )
