@@ -134,19 +134,20 @@ class CachingKernel(Kernel):
         """Send the pages that mappings have changed, as munmap(2) does."""
         for offset, (handle, page) in self._dirty.pop(node, {}).items():
             body = abi.IO_IN.pack(handle.number, offset, len(page), abi.WRITE_CACHE, 0, 0, 0) + page
-            with self._using_pages(handle), suppress(OSError):
+            with self.using_pages(handle), suppress(OSError):
                 await self._request(Opcode.WRITE, node, body)
 
     async def read_through(self, handle: Handle, offset: int, size: int) -> bytes:
-        with self._using_pages(handle):
+        with self.using_pages(handle):
             return await super().read_through(handle, offset, size)
 
     async def _write(self, handle: Handle, offset: int, data: bytes) -> None:
-        with self._using_pages(handle):
+        with self.using_pages(handle):
             await super()._write(handle, offset, data)
 
     @contextmanager
-    def _using_pages(self, handle: Handle) -> Iterator[None]:
+    def using_pages(self, handle: Handle) -> Iterator[None]:
+        """Keep a page of a file locked, unless the handle bypasses the page cache."""
         self._loop = asyncio.get_running_loop()
         users = 0 if handle.flags & (os.O_DIRECT | os.O_APPEND) else 1
         self._page_users[handle.node] += users

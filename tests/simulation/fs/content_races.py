@@ -36,8 +36,8 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         for scenario in (self._sendfile, self._sendfile_just_after_open):
             await run(scenario.__name__, scenario, Content, Unflushed)
         for scenario in (
-            self._sendfile_after_faults, self._two_writers, self._mapping_under_lock, self._revoked_appends,
-            self._resent_append, self._renamed_while_open,
+            self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
+            self._revoked_appends, self._resent_append, self._renamed_while_open,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -194,6 +194,19 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
                     self.reader.process.start()
                 await asyncio.sleep(2 * _REPORTED)
             await self._require_sent(subject, handle)
+
+    async def _slow_drop(self, subject: Content) -> None:
+        """A page stays locked for so long that the change returns before the pages have been dropped."""
+        kernel = kernel_of(self.reader)
+        await self.change(subject, self.writer)
+        async with self._opened(self.reader, subject, os.O_RDONLY) as handle:
+            await self._require_sent(subject, handle)
+            with kernel.using_pages(handle):
+                await self.change(subject, self.writer)
+                reading = asyncio.create_task(subject.read(kernel, handle))
+                await asyncio.sleep(0.5)
+            assert subject.returned is not None
+            self._require(await reading, subject.returned.result, "a read does not see a change that had returned")
 
     async def _two_writers(self, subject: Content) -> None:
         """Each write has a page locked while it waits for the other mount, which has to drop the pages."""

@@ -74,6 +74,7 @@ async def test_only_a_deleted_file_is_forgotten_when_the_kernel_drops_it(world: 
     handle = await mount.open()
     before = await mount.files.files[world.node].content.refresh()
     await mount.write(b"data", handle=handle)
+    mount.files.pages.on_used(world.node, handle)
     await mount.release(handle)
     if removal == "unlink":
         await mount.requests._unlink(new_request(world), ROOT_INO, name)

@@ -36,6 +36,8 @@ async def lose_the_lock(world: Any, loser: Any, handle: int) -> Any:
     """Let the loser's lock expire, and return a second mount that has taken it and written."""
     await loser.lock(handle)
     await loser.write(b"loser!")
+    # The loser is out of contact, so no recall reaches it.
+    del world.mounts[loser.files.metadata.session]
     world.wait(int(SESSION_TTL) + 1)
     winner = world.mount(2)
     await winner.lock(await winner.open())

@@ -66,7 +66,8 @@ class Trees:
         ino = await self.make(path)
         handle = (await self.files.open(next(self.world.numbers), ino, os.O_RDWR))[0]
         await self.files.write(next(self.world.numbers), ino, offset, memoryview(os.urandom(length)), 0, handle)
-        await self.files.flush(ino)
+        await self.files.close(ino, handle)
+        await self.files.release(ino, handle)
         return ino
 
     async def truncate(self, path: str, size: int = 0) -> None:
