@@ -203,7 +203,11 @@ class _Script:
         deleted = await self._create(self._other, b"deleted", (0, 1))
         await self._other.release(deleted)
         deleted = await kernel.open(deleted.node, os.O_RDONLY)
-        uncommitted = await kernel.open((await self._create(self._other, b"uncommitted", (0, 1))).node, os.O_RDWR)
+        uncommitted = await self._create(self._other, b"uncommitted", (0, 1))
+        # A write is staged only if the leader knows that no other mount has the file open.
+        await self._other.release(uncommitted)
+        await asyncio.sleep(1.0)
+        uncommitted = await kernel.open(uncommitted.node, os.O_RDWR)
         directory = (await kernel.mkdir(ROOT_INO, b"links", 0)).node
         leased = await self._create(kernel, b"leased", *_OVERLAPPING)
         compact = await self._plan(leased)
