@@ -37,7 +37,7 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             await run(scenario.__name__, scenario, Content, Unflushed)
         for scenario in (
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
-            self._revoked_appends, self._resent_append, self._renamed_while_open,
+            self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -101,6 +101,19 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         reconnect()
         await kernel.flush(handle)
         await kernel.release(handle)
+
+    async def _database_closed(self, subject: Content) -> None:
+        """The node is cut off just after it has released a database, so no recall could get the data of its log."""
+        kernel = self.writer.kernel
+        _, lock_file = await kernel.create(subject.directory, b"db-shm", 0, os.O_RDWR)
+        await kernel.lock(lock_file, fcntl.F_RDLCK, range(128, 129))
+        async with self._opened(self.writer, subject, os.O_RDWR) as log:
+            await kernel.write(log, 0, marked(7, PAGE))
+            await kernel.flush(lock_file)
+            await kernel.release(lock_file)
+            reconnect = self._cut_off(self.writer)
+            self._require(await self._read_all(self.reader, subject), [7], "a released database lacks a commit")
+            reconnect()
 
     async def _mapping_under_lock(self, subject: Content) -> None:
         """The reader has the file open in the second round, so that the writer gets no delegation."""

@@ -105,7 +105,7 @@ def databases_are_shared(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_check_database_not_in_use", lambda *_: None)
 
 
-@mutation("A database lock is released before the database's other files are committed", FILES, "databases")
+@mutation("A database lock is released before the database's other files are committed", FILES, "content races")
 def database_is_released_unflushed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LockManager, "_flush_database", _nothing)
 
