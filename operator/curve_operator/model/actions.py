@@ -131,6 +131,15 @@ class AdvanceReplacement:
 
 
 @dataclass(frozen=True)
+class RecordWait:
+    """Record in a Secret how long the present phase of its replacement has waited, without changing its keys."""
+
+    secret: str
+    state: Replacement
+    reason: str
+
+
+@dataclass(frozen=True)
 class RenameSecrets:
     """Copy the cluster's Secrets to names with a new random suffix, which no intruder can be watching after a leak."""
 
@@ -220,6 +229,7 @@ SecretAction = (
     | StoreTrustBundle
     | StoreKeyring
     | AdvanceReplacement
+    | RecordWait
     | RenameSecrets
     | CopySecrets
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import Enum
 
 from curve_kube.objects.core import Secret, Taint
@@ -46,14 +46,21 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class Replacement:
-    """How far one Secret has come with a request, and when that phase began. See `CredentialSettings.request`."""
+    """How far one Secret has come with a request. See `CredentialSettings.request`.
+
+    Attributes:
+        recorded: When the operator wrote this state.
+        waited: How long the operator had worked on the phase by then.
+    """
 
     request: str
     phase: Phase
-    started: datetime
+    recorded: datetime
+    waited: timedelta = timedelta()
 
     def to_annotation(self) -> str:
-        return f"{self.phase.value}/{self.request}/{self.started.timestamp():.0f}"
+        # Both values are rounded down by the same fraction, so the deadline that follows from them does not drift.
+        return f"{self.phase.value}/{self.request}/{int(self.recorded.timestamp())}/{int(self.waited.total_seconds())}"
 
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -66,8 +73,10 @@ def stored_replacement(secret: Secret | None) -> Replacement:
     if not text:
         return NEVER_REQUESTED
     try:
-        phase, request, started = text.split("/")
-        return Replacement(request, Phase(phase), datetime.fromtimestamp(int(started), UTC))
+        phase, request, recorded, waited = text.split("/")
+        return Replacement(
+            request, Phase(phase), datetime.fromtimestamp(int(recorded), UTC), timedelta(seconds=int(waited))
+        )
     except (ValueError, OverflowError, OSError):
         return Replacement("", Phase.ISOLATING, _EPOCH)
 

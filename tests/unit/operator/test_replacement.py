@@ -19,7 +19,7 @@ from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster import replacement
-from curve_operator.controllers.cluster.deadline import PHASE_TIMEOUT
+from curve_operator.controllers.cluster.deadline import MAX_COUNTED_GAP, PHASE_TIMEOUT, RECORD_INTERVAL
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.controllers.cluster.write_secrets import SecretWriter
@@ -126,6 +126,14 @@ class Leak:
         condition = await self.reconcile(times)
         return condition.reason if condition else ""
 
+    async def wait_until(self, end: datetime) -> None:
+        """Let the time pass while the operator works. The last reconcile is before `end`."""
+        while end - self.world.now >= RECORD_INTERVAL:
+            began = self.world.now
+            await self.reconcile()
+            self.world.now = began + RECORD_INTERVAL
+        self.world.now = end
+
     async def reach(self, phase: str) -> ConditionUpdate:
         """Reconcile until the condition has this reason, for at most an hour."""
         for _ in range(180):
@@ -152,6 +160,15 @@ class Leak:
 @pytest.fixture
 def leak(world: World) -> Leak:
     return Leak(world)
+
+
+def count_moved_chunkservers(world: World) -> int:
+    """Return how many chunkservers have been restarted with the new names of the Secrets."""
+    return sum(world.settings.keyring_secret in str(world.objects["StatefulSet", n]) for n in world.chunkservers())
+
+
+def deadline_of(condition: ConditionUpdate) -> datetime:
+    return datetime.fromisoformat(condition.message.rpartition("the deadline of this phase is ")[2])
 
 
 def is_valid(cert: bytes, now: datetime) -> bool:
@@ -188,7 +205,7 @@ async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate
     leak.renews = False
     leak.request(generation=1)
     await leak.reach("Switching")
-    leak.world.now += PHASE_TIMEOUT - timedelta(minutes=2)
+    await leak.wait_until(leak.world.now + PHASE_TIMEOUT - timedelta(minutes=2))
     assert await leak.phase_after(3) == "Switching"
     assert old in leak.value("demo-mds-tls", "ca.crt")
     assert b'"k1"' in leak.value("demo-keyring", "keyring.json")
@@ -321,20 +338,56 @@ async def test_intruder_who_keeps_copysets_unhealthy_delays_the_restarts_only_un
     await leak.reach("Renaming")
     condition = await leak.reconcile(10)
     assert condition is not None
-    deadline = datetime.fromisoformat(condition.message.rpartition("the deadline of this phase is ")[2])
+    deadline = deadline_of(condition)
     # Only the three etcd members and the MDS have restarted.
     assert deadline - START == timedelta(minutes=1 + 10 + 4 * 3)
-
-    def count_moved() -> int:
-        workloads = (world.objects["StatefulSet", name] for name in world.chunkservers())
-        return sum(world.settings.keyring_secret in str(each) for each in workloads)
-
-    world.now = deadline - timedelta(seconds=1)
+    await leak.wait_until(deadline - timedelta(seconds=1))
     await leak.reconcile()
-    assert count_moved() == 0
+    assert count_moved_chunkservers(world) == 0
     await leak.reconcile()
-    assert count_moved() == 3
+    assert count_moved_chunkservers(world) == 3
     await leak.reach("Replaced")
+
+
+@pytest.mark.parametrize("interruption", ["pause", "outage"])
+async def test_restarts_stay_rolling_after_a_long_interruption(leak: Leak, interruption: str) -> None:
+    world = leak.world
+    leak.request(generation=1)
+    await leak.reach("Renaming")
+    if interruption == "pause":
+        world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
+        await leak.wait_until(world.now + 3 * PHASE_TIMEOUT)
+        world.resource["metadata"]["annotations"] = {}
+    else:
+        world.now += 3 * PHASE_TIMEOUT
+    moved = [count_moved_chunkservers(world)]
+    while await leak.phase_after(1) == "Renaming":
+        moved.append(count_moved_chunkservers(world))
+    assert set(moved) == {0, 1, 2, 3}
+    await leak.reach("Replaced")
+
+
+async def test_pods_get_time_to_confirm_after_an_outage_of_the_operator(leak: Leak) -> None:
+    leak.pods.append(leak.pod("silent", "n1", "demo-client-tls"))
+    leak.request(generation=1)
+    await leak.reach("Revoking")
+    leak.world.later(days=1)
+    keys = leak.key_secrets()
+    await leak.wait_until(leak.world.now + PHASE_TIMEOUT - 2 * MAX_COUNTED_GAP)
+    assert not leak.deleted_pods
+    await leak.wait_until(leak.world.now + 2 * MAX_COUNTED_GAP)
+    assert leak.deleted_pods == ["silent"]
+    assert leak.key_secrets() == keys
+
+
+async def test_intruder_who_keeps_the_operator_down_most_of_the_time_cannot_stop_the_deadline(leak: Leak) -> None:
+    leak.renews = False
+    leak.request(generation=1)
+    await leak.reach("Switching")
+    for _ in range(PHASE_TIMEOUT // MAX_COUNTED_GAP + 1):
+        leak.world.later(minutes=6)
+        phase = await leak.phase_after(1)
+    assert phase == "Revoking"
 
 
 async def test_slow_but_steady_restarts_of_many_nodes_never_reach_the_deadline(make_world: type[World]) -> None:
@@ -348,7 +401,7 @@ async def test_slow_but_steady_restarts_of_many_nodes_never_reach_the_deadline(m
         world.later(seconds=100)
         await leak.reconcile()
         before = moved
-        moved = sum(world.settings.keyring_secret in str(world.objects["StatefulSet", n]) for n in world.chunkservers())
+        moved = count_moved_chunkservers(world)
         assert moved <= before + 1
 
 
@@ -359,9 +412,12 @@ async def test_etcd_member_that_cannot_terminate_does_not_keep_the_old_keys_vali
     hung["metadata"]["deletionTimestamp"] = leak.world.now.isoformat()
     leak.kept_unready = {"demo-etcd-a"}
     await leak.reach("Revoking")
-    leak.world.now += PHASE_TIMEOUT
-    condition = await leak.reconcile(5)
+    await leak.wait_until(leak.world.now + PHASE_TIMEOUT)
+    leak.writes.clear()
+    condition = await leak.reconcile(10)
     assert condition is not None and condition.message.startswith("waiting for demo-etcd-a to restart")
+    assert condition.message.endswith("the deadline of this phase has passed")
+    assert not leak.writes, "pods that are older than their Secrets would be restarted again"
 
 
 async def test_object_servers_of_a_paused_file_system_get_only_the_new_names_at_the_deadline(leak: Leak) -> None:
@@ -411,9 +467,10 @@ async def test_pod_that_never_answers_is_restarted_once_before_the_replacement_i
     leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls", created=START + offset))
     leak.request(generation=1)
     await leak.reach("Revoking")
-    assert await leak.phase_after(10) == "Revoking"
+    condition = await leak.reconcile(10)
+    assert condition is not None and condition.reason == "Revoking"
     assert old not in leak.value("demo-mds-tls", "ca.crt") and not leak.deleted_pods
-    leak.world.now += PHASE_TIMEOUT
+    await leak.wait_until(deadline_of(condition))
     assert await leak.phase_after(1) == "Revoking"
     leak.pods.append(leak.pod("flooded", "n1", "demo-client-tls", created=leak.world.now + offset))
     assert await leak.phase_after(2) == "Replaced"
@@ -444,13 +501,16 @@ async def test_loss_of_the_quorum_of_etcd_does_not_keep_the_old_keys_valid(make_
     await leak.reach("Replaced")
 
 
-async def test_clock_that_was_ahead_does_not_postpone_the_deadline(leak: Leak) -> None:
+@pytest.mark.parametrize("phase", ["Renaming", "Switching"])
+async def test_clock_that_was_ahead_does_not_postpone_the_deadline(leak: Leak, phase: str) -> None:
     leak.world.mds = replace(leak.world.mds, copysets_healthy=0)
+    leak.renews = False
     leak.world.later(days=2)
     leak.request(generation=1)
-    await leak.reach("Renaming")
+    await leak.reach(phase)
     leak.world.later(days=-2)
     await leak.reach("Replaced")
+    assert is_valid(leak.value("demo-mds-tls", "tls.crt"), leak.world.now)
 
 
 async def test_etcd_members_do_not_restart_together_because_the_secret_of_their_ca_is_renamed(leak: Leak) -> None:

@@ -29,6 +29,7 @@ from curve_operator.model.actions import (
     DeletePool,
     IssueCertificate,
     Plan,
+    RecordWait,
     RenameSecrets,
     Scale,
     SetAdminState,
@@ -126,6 +127,8 @@ def _describe(action: Action) -> str:
             return "write the token keyring"
         case AdvanceReplacement(secret=secret, state=state):
             return f"bring Secret {secret} to the phase {state.phase.value}"
+        case RecordWait(secret=secret):
+            return f"record the waiting time in Secret {secret}"
         case RenameSecrets() | CopySecrets():
             return "copy the Secrets to new names"
         case CreatePool(name=name):

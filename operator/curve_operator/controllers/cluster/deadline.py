@@ -4,6 +4,9 @@ Until its deadline, a phase keeps the cluster available: daemons restart one fai
 are healthy, and the keys change only when all pods have confirmed. An intruder can prevent both, with the stolen
 credentials or by flooding a port. After the deadline, the operator therefore relies only on the API server and the
 kubelets of trusted nodes. That can pause I/O. It loses no data, because a daemon acknowledges only what is durable.
+
+Only the time in which the operator works on a phase counts. Otherwise it would restart all pods together as soon as it
+resumes after a pause or an outage. The count is kept in the Secrets, so making the operator restart does not reset it.
 """
 
 from __future__ import annotations
@@ -19,18 +22,29 @@ from curve_operator.components.base import PlanContext
 from curve_operator.controllers.cluster import confirmation
 from curve_operator.model.actions import Apply, Delete, Plan
 from curve_operator.model.observed import ObservedCluster, component_of, data_node, is_local, parse_time
-from curve_operator.model.replacement import Phase
+from curve_operator.model.replacement import Phase, Replacement
 
 PHASE_TIMEOUT = timedelta(minutes=10)
 """How long a phase waits. The kubelets update the pods' files, and etcd restarts, in a fraction of this time."""
 TIME_PER_RESTART = timedelta(minutes=3)
 """How much longer the phase RENAMING waits for each step of its rolling restart that has begun."""
+RECORD_INTERVAL = timedelta(minutes=1)
+"""How often the operator records how long a phase has waited."""
+MAX_COUNTED_GAP = 2 * RECORD_INTERVAL
+"""The most time that counts between two records. In a longer gap, the operator cannot have been working throughout."""
 
 
-def find_deadline(context: PlanContext, phase: Phase, started: datetime) -> datetime:
-    """Return the deadline of a phase that began at `started`."""
+def count_wait(state: Replacement, now: datetime) -> Replacement:
+    """Return the state with the time since its record added to its wait."""
+    # The gap is negative if the clock has been set back.
+    gap = max(timedelta(), now - state.recorded)
+    return Replacement(state.request, state.phase, now, state.waited + min(gap, MAX_COUNTED_GAP))
+
+
+def find_timeout(context: PlanContext, phase: Phase) -> timedelta:
+    """Return how long a phase may wait."""
     if phase is not Phase.RENAMING:
-        return started + PHASE_TIMEOUT
+        return PHASE_TIMEOUT
     # The deadline is extended only for restarts that have begun. A large cluster can thus finish its restarts, but
     # gives an intruder who blocks them no more time than a small one.
     objects = context.observed.objects
@@ -42,7 +56,7 @@ def find_deadline(context: PlanContext, phase: Phase, started: datetime) -> date
     ]
     # The daemons of one kind on one node restart together.
     steps = {(component_of(each), is_local(each), data_node(each) or each.name) for each in moved}
-    return started + PHASE_TIMEOUT + len(steps) * TIME_PER_RESTART
+    return PHASE_TIMEOUT + len(steps) * TIME_PER_RESTART
 
 
 def plan_forced_restarts(context: PlanContext, plan: Plan, phase: Phase) -> list[str]:

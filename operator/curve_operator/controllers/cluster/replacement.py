@@ -17,14 +17,14 @@ cannot delay it (see `deadline`). If a compromised node gets access again, the r
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import timedelta
 
 from curve_kube.objects.core import Secret
 from curve_kube.objects.pods import Pod
 from curve_operator import names
 from curve_operator.components.base import PlanContext
 from curve_operator.controllers.cluster import confirmation, renaming
-from curve_operator.controllers.cluster.deadline import PHASE_TIMEOUT, find_deadline, plan_forced_restarts
+from curve_operator.controllers.cluster.deadline import RECORD_INTERVAL, count_wait, find_timeout, plan_forced_restarts
 from curve_operator.controllers.cluster.secrets import parse_authority, parse_keyring
 from curve_operator.etcd import member_list
 from curve_operator.etcd.changes import format_time
@@ -33,6 +33,7 @@ from curve_operator.model.actions import (
     ConditionUpdate,
     IssueCertificate,
     Plan,
+    RecordWait,
     RenameSecrets,
     StoreAuthority,
     StoreKeyring,
@@ -69,7 +70,8 @@ def plan_replacement(context: PlanContext, plan: Plan) -> None:
     # `is` tells a Secret without a record from one whose keys were replaced because `spec.credentials` was removed.
     if not request and all(state is NEVER_REQUESTED for state in states.values()):
         return
-    phases = {name: _effective_phase(state, request, context.now) for name, state in states.items()}
+    # A new request makes the replacement start again.
+    phases = {name: state.phase if state.request == request else Phase.ISOLATING for name, state in states.items()}
     # A failed write can leave one Secret behind. The others wait for it.
     phase = min(phases.values(), key=lambda each: each.position)
 
@@ -98,23 +100,26 @@ def is_pending(settings: ClusterSettings, observed: ObservedCluster) -> bool:
     return any(settings.credentials.is_pending_for(observed.get(Secret, name)) for name in settings.key_secrets)
 
 
-def _effective_phase(state: Replacement, request: str, now: datetime) -> Phase:
-    """Return the phase that a Secret records, or ISOLATING if its replacement must start again."""
-    # A clock that was ahead must not postpone the deadline.
-    is_misdated = state.phase is not Phase.REPLACED and state.started > now + PHASE_TIMEOUT
-    return Phase.ISOLATING if state.request != request or is_misdated else state.phase
-
-
 def _plan_phase(context: PlanContext, plan: Plan, phase: Phase, states: dict[str, Replacement]) -> None:
     """Wait for a phase that has a deadline, or begin the next one. `states` has the Secrets in this phase, by name."""
-    deadline = find_deadline(context, phase, min(state.started for state in states.values()))
-    if unfinished := _plan_end_of_phase(context, plan, phase, deadline):
+    now = context.now
+    remaining = find_timeout(context, phase) - max(count_wait(state, now).waited for state in states.values())
+    is_overdue = remaining <= timedelta()
+    if unfinished := _plan_end_of_phase(context, plan, phase, is_overdue=is_overdue):
         what = _find_etcd_remedy(context) or unfinished
-        _report_waiting(plan, phase, f"{what}; the deadline of this phase is {format_time(deadline)}")
+        deadline = "has passed" if is_overdue else f"is {format_time(now + remaining)}"
+        _report_waiting(plan, phase, f"{what}; the deadline of this phase {deadline}")
+        # After the deadline, each write would restart the pods again, because they would be older than their Secrets.
+        if not is_overdue:
+            plan.actions += [
+                RecordWait(name, count_wait(state, now), f"replacing the credentials: the phase {phase.value} waits")
+                for name, state in states.items()
+                if abs(now - state.recorded) >= RECORD_INTERVAL
+            ]
         return
     reason = f"replacing the credentials: the phase {phase.value} has ended"
     for name, state in states.items():
-        plan.add(AdvanceReplacement(name, Replacement(state.request, phase.following, context.now), reason))
+        plan.add(AdvanceReplacement(name, Replacement(state.request, phase.following, now), reason))
     _report_waiting(plan, phase, "the next phase to begin")
 
 
@@ -185,11 +190,10 @@ def _find_etcd_remedy(context: PlanContext) -> str:
     )
 
 
-def _plan_end_of_phase(context: PlanContext, plan: Plan, phase: Phase, deadline: datetime) -> str:
+def _plan_end_of_phase(context: PlanContext, plan: Plan, phase: Phase, *, is_overdue: bool) -> str:
     """Plan the deletions and restarts that end a phase, and return what it must still wait for, or ""."""
     settings = context.settings
     observed = context.observed
-    is_overdue = context.now >= deadline
     awaits_rollouts = phase is Phase.RENAMING and not is_overdue
     if awaits_rollouts and (restarts := renaming.find_unfinished_restarts(settings, observed)):
         return restarts

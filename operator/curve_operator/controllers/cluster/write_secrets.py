@@ -27,6 +27,7 @@ from curve_operator.model.actions import (
     AdvanceReplacement,
     CopySecrets,
     IssueCertificate,
+    RecordWait,
     RenameSecrets,
     SecretAction,
     StoreAuthority,
@@ -63,6 +64,9 @@ class SecretWriter:
                 await self._store_keyring(action)
             case AdvanceReplacement():
                 await self._advance_replacement(action)
+            case RecordWait():
+                # The Secret has the current suffix, so this copies it onto itself.
+                await self._copy(action.secret, self.settings.secret_suffix, _record(action.state))
             case RenameSecrets():
                 await self._rename_all()
             case CopySecrets(sources=sources):
