@@ -140,8 +140,13 @@ class MdsContext:
         return local_disks.suggest_abandoning(self.tables, self.monitor, self.clock.monotonic())
 
     def members_of_pool(self, pool: PoolRecord) -> list[int]:
-        """Return the IDs of the chunkservers that hold copysets of the pool."""
-        return sorted(self.tables.members_in.get(pool.id, ()))
+        """Return the IDs of all processes of the disks that hold copysets of the pool.
+
+        A process that has no copysets yet is included, because it has taken its capacity from the others on its disk.
+        """
+        tables = self.tables
+        disks = set(map(tables.disk_of, tables.members_in.get(pool.id, ())))
+        return sorted(disks.union(*(tables.further_processes.get(disk, ()) for disk in disks)))
 
     def disk_usage(self, processes: Iterable[ChunkServerRecord]) -> tuple[int, int]:
         """Return the (capacity, used) bytes of a disk's processes together.

@@ -168,6 +168,30 @@ async def fill_first_processes(cluster: MiniCluster, fraction: float) -> None:
     await cluster.beats(2)
 
 
+@pytest.fixture
+async def raised(cluster: MiniCluster) -> MiniCluster:
+    """Three disks of 400 GiB that are 70% full, and whose further processes have just started and have no copysets."""
+    await cluster.add_disks(3, capacity=PROCESSES * 100 * GiB)
+    await cluster.term.pool_creation.create_pool("default", copysets=12)
+    for first in list(cluster.disks):
+        for number in range(2, PROCESSES + 1):
+            await cluster.add_process(first, number)
+    await fill_first_processes(cluster, 0.7)
+    return cluster
+
+
+async def test_added_processes_do_not_make_the_pool_smaller_or_fuller(raised: MiniCluster) -> None:
+    (pool,) = convert.pools(raised.term)
+    assert (pool.capacity, pool.used) == (400 * GiB, 280 * GiB)
+    assert raised.term.space.unprovisioned_bytes("default") == 400 * GiB
+    assert raised.words() == ("healthy", [])
+
+
+async def test_scatter_width_of_a_pool_counts_disks(divided: MiniCluster) -> None:
+    (pool,) = convert.pools(divided.term)
+    assert pool.scatter_width == 2
+
+
 @pytest.mark.parametrize(("fraction", "is_purged"), [(0.9, False), (0.99, True)])
 async def test_trash_is_purged_early_only_if_the_whole_disk_is_nearly_full(
     divided: MiniCluster, fraction: float, is_purged: bool

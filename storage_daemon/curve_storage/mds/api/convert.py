@@ -235,13 +235,13 @@ def _count_unhealthy(context: MdsContext) -> Tally[int]:
 def _pool(term: LeaderTerm, record: PoolRecord, unhealthy: int) -> pb.Pool:
     context = term.context
     copysets = len(context.tables.pool_copysets.get(record.id, ()))
-    members = context.members_of_pool(record)
+    disks = set(map(context.tables.disk_of, context.members_of_pool(record)))
     described = pb.Pool(
         id=record.id,
         name=record.name,
         replicas=record.replicas,
         copysets=copysets,
-        scatter_width=min(map(context.tables.scatter_width, members), default=0),
+        scatter_width=min(map(context.tables.disk_scatter_width, disks), default=0),
         capacity=term.space.pool_capacity(record),
         allocated=context.tables.allocated_in(record.id),
         used=term.space.pool_used(record),

@@ -64,7 +64,7 @@ class TrashPurger:
         if not full_disks:
             return []
         # A copyset without a quorum cannot delete anything.
-        copysets = {key for disk in full_disks for key in tables.copysets_of[disk] if self._is_available(key)}
+        copysets = {key for disk in full_disks for key in tables.copysets_on_disk(disk) if self._is_available(key)}
         frees_full_disks = partial(self._have_data_in, copysets)
         # Wait for the removals in progress, because the disks do not show yet what those will free.
         being_removed = {each.id for each in tables.deleting() if tables.is_removable(each)}
