@@ -112,6 +112,13 @@ def test_stopping_the_volume_host_leaves_keeper_and_data_processes_running() -> 
     assert "curve-keeper.service" in host["Unit"]["Wants"] and "curve-keeper.service" in host["Unit"]["After"]
 
 
+def test_chunkservers_share_a_directory_for_node_sockets_that_outlasts_each_of_them() -> None:
+    service = unit(DIRECTORY / "curve-chunkserver@.service")["Service"]
+    config = load(ChunkServerConfig, DIRECTORY / "chunkserver-disk0.yaml", {})
+    assert Path("/run", service["RuntimeDirectory"]) == config.socket_directory
+    assert service["RuntimeDirectoryPreserve"] == "yes", "else stopping one disk removes the sockets of the others"
+
+
 @pytest.mark.parametrize("name", ["curve-keeper", "curve-volumehost"])
 def test_node_units_run_as_root_in_the_host_mount_namespace(name: str) -> None:
     service = unit(DIRECTORY / f"{name}.service")["Service"]
