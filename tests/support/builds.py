@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "52b314e18e82c0b1f6a6bf4e8e91ec5bea5c9bd3"
+PREVIOUS_COMMIT = "16d5623454d719d66e2e284a02e0a8126ab72725"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
