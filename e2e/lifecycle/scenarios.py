@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from e2e.lifecycle import certificates, compromise, settings
+from e2e.lifecycle import certificates, compromise, disk_processes, settings
 from e2e.lifecycle.installation import BUCKET, IN_S3, SMALL_DISK, LifecycleInstallation
 from e2e.smoke import faults
 from testkit.installation.install import CLUSTER, NAMESPACE, disks, split_image_reference
@@ -265,6 +265,28 @@ def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) 
     work.delete("pod/late", "pvc/late")
 
 
+def switch_tls_mode(site: LifecycleInstallation) -> None:
+    """Leave the data unencrypted and encrypt it again, neither of which may restart a pod."""
+
+    def pods() -> set[tuple[str, int]]:
+        items = site.kube_cluster.get("pods", "-n", NAMESPACE)["items"]
+        return {
+            (item["metadata"]["uid"], container["restartCount"])
+            for item in items
+            for container in item["status"]["containerStatuses"]
+        }
+
+    def switch(mode: str, reason: str) -> None:
+        site.change({"cluster": {"spec": {"tls": {"mode": mode}}}})
+        site.wait(f"all pods use {mode}", lambda: site.condition("TlsModeApplied").get("reason") == reason)
+        site.loads.await_writing()
+
+    before = pods()
+    switch("AuthenticateOnly", "AuthenticatedOnly")
+    switch("Encrypt", "Encrypted")
+    assert pods() == before
+
+
 def change_settings(site: LifecycleInstallation) -> None:
     for changed in settings.CHANGES:
         site.change(changed)
@@ -280,9 +302,11 @@ SCENARIOS = (
     Scenario("lose-member", "lose a member of etcd", lose_member),
     Scenario("lose-node", "lose a node", lose_node, 60.0),
     Scenario("compromised-node", "recover from a compromised node", compromise.replace_credentials, 60.0),
+    Scenario("tls-mode", "stop and resume encrypting", switch_tls_mode),
     Scenario("backup", "back up on a schedule", back_up),
     Scenario("restore", "lose all of etcd, and restore it", restore),
     Scenario("settings", "change every allowed setting", change_settings),
     Scenario("restore-target", "lose it again, and restore from S3", restore_from_target),
     Scenario("remove-disk", "take a disk out", remove_disk),
+    Scenario("processes", "add processes, and kill one", disk_processes.add_and_kill),
 )

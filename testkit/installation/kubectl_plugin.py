@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tarfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +21,7 @@ class Plugin:
 
     def run(self, *arguments: str, stdin: bytes = b"", status: int = 0) -> subprocess.CompletedProcess[bytes]:
         """Run a command and check its exit status."""
-        environment = {**os.environ, "PATH": self._path}
-        done = subprocess.run(
-            [*self._command, *arguments], input=stdin, env=environment, capture_output=True, timeout=300
-        )
+        done = self._run(arguments, stdin)
         assert done.returncode == status, (done.stdout + done.stderr).decode(errors="replace")
         return done
 
@@ -32,6 +30,18 @@ class Plugin:
 
     def error(self, *arguments: str, status: int, stdin: bytes = b"") -> str:
         return self.run(*arguments, stdin=stdin, status=status).stderr.decode()
+
+    def findings(self) -> list[dict[str, Any]]:
+        """Return the findings of `doctor`, whose exit status depends on them."""
+        done = self._run(("doctor", "-o", "json"), b"")
+        assert done.stdout, done.stderr.decode(errors="replace")
+        return list(json.loads(done.stdout))
+
+    def _run(self, arguments: Sequence[str], stdin: bytes) -> subprocess.CompletedProcess[bytes]:
+        environment = {**os.environ, "PATH": self._path}
+        return subprocess.run(
+            [*self._command, *arguments], input=stdin, env=environment, capture_output=True, timeout=300
+        )
 
 
 def read_archive(path: Path) -> dict[str, str]:
