@@ -10,12 +10,13 @@ import errno
 import os
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, HEADER_SIZE
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, HEADER_SIZE, ChunkFile
 from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.space import deferred_drain as relief_module
@@ -481,3 +482,24 @@ async def test_deferred_writes_from_snapshot_are_not_dropped_by_earlier_peer_che
         await group.relief(2).drain_copyset(second)
     assert second.applied == taken.index
     assert bytes(await verified_read.read(second, 3, 0, BLOCK_SIZE, Repairer(2, group.replicas))) == block(33)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_lost_file_does_not_read_as_zeros_after_a_crash_before_its_replacement_is_checkpointed(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, is_interrupted: bool
+) -> None:
+    group = Group(tmp_path, parts)
+    group.write(1, 0, 11, 12)
+    await group.mine.checkpoint()
+    path = group.mine.chunks.get(1).path
+    path.unlink()
+    restart(group)
+    if is_interrupted:
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):
+            patch.setattr(ChunkFile, "flush", Mock(side_effect=SystemExit))
+            group.mine.chunks.materialize(1)
+    else:
+        assert group.mine.chunks.materialize(1)
+    restart(group)
+    assert bytes(await group.read(1, 0, 2)) == block(11) + block(12)
+    assert list(path.parent.glob("chunk_*")) == [path]

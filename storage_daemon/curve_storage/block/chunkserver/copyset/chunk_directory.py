@@ -104,6 +104,8 @@ class ChunkDirectory:
         # Those of them that would have been closed otherwise.
         self._close_after_sync: list[ChunkFile] = []
         self._spare: set[int] = set()
+        # The missing chunks that the checkpoint on disk may still list as having a file.
+        self._lost: set[int] = set()
         self.pinned: set[int] = set()
         self.missing = MissingData()
         """The missing chunks, and what is known about the bad blocks of the others."""
@@ -136,6 +138,7 @@ class ChunkDirectory:
         present = self._scan_files(expected=set(meta.chunks) - set(meta.missing_chunks))
         self._chunks = dict.fromkeys(sorted(present))
         self.missing.load(meta, present)
+        self._lost = self.missing.chunks - set(meta.missing_chunks)
         self._dirty = []
         # A killed process may have left its repairs only in the page cache, and nothing records which ones.
         self.unlogged = {}
@@ -304,6 +307,9 @@ class ChunkDirectory:
         try:
             if chunk in self._spare:
                 self._spare.remove(chunk)
+            elif chunk in self._lost:
+                self.has_unsynced_names = True
+                self._replace_lost_file(chunk, path)
             elif chunk in self.missing.chunks:
                 self.has_unsynced_names = True
                 # Other replicas hold this chunk's data, so it does not justify exceeding the pool's size.
@@ -326,6 +332,25 @@ class ChunkDirectory:
         self._chunks[chunk] = chunk_file
         self._files.add(self, chunk_file)
         return chunk_file
+
+    def _replace_lost_file(self, chunk: int, path: Path) -> None:
+        """Put a file at `path` in which all blocks are durably marked as bad. May raise NoSpace or OSError.
+
+        A restart trusts any file that the checkpoint lists, so a blank one would turn the chunk's data into zeros.
+        """
+        # After a crash, `_scan_files` takes this name for a corrupt one, and recycles the file.
+        temporary = path.with_name(f"{path.name[:-1]}~")
+        self._pool.take(temporary)
+        try:
+            chunk_file = ChunkFile(temporary, self.group, chunk)
+            chunk_file.mark_all_bad()
+            chunk_file.flush()
+            os.fdatasync(chunk_file.fd)
+            os.rename(temporary, path)
+        except OSError:
+            self._pool.recycle(temporary)
+            raise
+        self._lost.remove(chunk)
 
     def has_space(self, chunk: ChunkFile, offset: int, length: int) -> bool:
         """Return whether the disk has space for a write to a range of a chunk file or layer file.
@@ -429,6 +454,7 @@ class ChunkDirectory:
         was_any_dirty = False
         for chunk in chunks:
             self.missing.on_deleted(chunk)
+            self._lost.discard(chunk)
             self._opening.pop(chunk, None)
             self._owners.pop(chunk, None)
             self.unlogged.pop(chunk, None)
