@@ -132,6 +132,8 @@ async def test_mds_leader_kill_loses_no_acknowledged_volume_or_segment(
     acknowledged: dict[str, int] = {}
     chunks: dict[int, tuple[int, int]] = {}
     stop = asyncio.Event()
+    # Each phase may create only its share of the volumes, so that a fast machine leaves some for the later phases.
+    limit = volumes_per_phase = 50
 
     async def load(worker: int) -> None:
         mine = trio.client()
@@ -160,8 +162,8 @@ async def test_mds_leader_kill_loses_no_acknowledged_volume_or_segment(
                 except Unavailable:
                     # The request was not acknowledged, so there is nothing to verify.
                     continue
-                if len(acknowledged) >= 150:
-                    return
+                while len(acknowledged) >= limit and not stop.is_set():
+                    await asyncio.sleep(0.05)
         finally:
             await mine.close()
 
@@ -174,10 +176,9 @@ async def test_mds_leader_kill_loses_no_acknowledged_volume_or_segment(
             leader.end(signal.SIGKILL)
             await trio.leader(client)
             leader.start()
+            limit += volumes_per_phase
         before = len(acknowledged)
-        await eventually(
-            lambda before=before: asyncio.sleep(0, len(acknowledged) > before + 5 or all(w.done() for w in workers))
-        )
+        await eventually(lambda before=before: asyncio.sleep(0, len(acknowledged) > before + 5))
     finally:
         stop.set()
         results = await asyncio.gather(*workers, return_exceptions=True)
