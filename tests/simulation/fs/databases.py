@@ -1,4 +1,4 @@
-"""A workload in which the mounts take turns with a database that locks like SQLite in WAL mode and LMDB."""
+"""A workload in which the mounts alternately open a database that locks like SQLite in WAL mode and LMDB."""
 
 from __future__ import annotations
 

@@ -570,7 +570,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     `focus` is the kind of fault to inject most often, or one of these workloads:
 
     - "coherence": the kernels cache names and attributes, and every change must be seen everywhere at once.
-    - "databases": the mounts take turns with a database that only one of them may have open.
+    - "databases": the mounts alternately open a database that only one of them may have open.
     - "lock queues": a script checks the order of lock waiters, and then most lock requests are blocking.
     - "contents": the same for the contents of files that writers and readers keep open.
     - "locks": the mounts compete for locks on a few files.
