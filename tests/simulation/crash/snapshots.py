@@ -28,6 +28,8 @@ from tests.simulation.crash.member import GROUP, MEMBERS, NODE, Loss, Member, Sw
 from tests.simulation.crash.model import SPAN, Command, State, Volume, content
 from tests.simulation.runtime.disk import Disk
 
+_HEADER_BACKUP_AT = 1024
+
 
 @dataclass
 class LayerCommand(Command):
@@ -178,11 +180,12 @@ class SnapshotWorkload(crash_sweep.Workload):
         self._compare(copyset, state)
         _set_full(member, False)
         await copyset.checkpoint()
-        # One power failure can tear a header on every replica, so no view may depend on it.
+        # No view may depend on a header, even if its backup is corrupt too.
         for file in filter(is_layer, copyset.chunks.with_files()):
             stored: Any = disk.get(copyset.path / chunk_file_name(file))
             if rng.random() < 0.1:
                 stored.flip(rng.randrange(512), 0)
+                stored.flip(_HEADER_BACKUP_AT, 0)
         copyset.load()
         await _lose_and_repair_blocks(copyset, rng)
         self._compare(copyset, state)
