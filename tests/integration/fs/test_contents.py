@@ -16,7 +16,7 @@ import pytest
 
 from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until_data
 from tests.integration.fs.random_compare import send
 from tests.integration.fs.random_io import opened
 
@@ -74,12 +74,21 @@ def test_mapped_data_is_seen_by_the_next_lock_holder(here: Path, there: Path, is
     assert (there / "table").read_bytes() == b"AB"
 
 
-@pytest.mark.parametrize("idle", [0, 2 * HOLD_SECONDS])
-def test_sendfile_and_mappings_of_an_open_file_see_a_change(here: Path, there: Path, idle: float) -> None:
+def test_sendfile_of_a_file_that_was_just_opened_sees_a_change_soon(here: Path, there: Path) -> None:
+    """The pages may be dropped only after the write has returned. The compatibility page lists this exception."""
+    (here / "page").write_bytes(b"version 1")
+    with open(there / "page", "rb") as file:
+        assert send(file.fileno()) == b"version 1"
+        with open(here / "page", "r+b", buffering=0) as writer:
+            writer.write(b"Version 2, longer")
+            until_data(lambda: send(file.fileno()) == b"Version 2, longer", 5)
+
+
+def test_sendfile_and_mappings_of_an_open_file_see_a_change(here: Path, there: Path) -> None:
     (here / "page").write_bytes(b"version 1")
     with open(there / "page", "rb") as file, mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ) as mapping:
         assert send(file.fileno()) == b"version 1"
-        time.sleep(idle)
+        time.sleep(2 * HOLD_SECONDS)
         with open(here / "page", "r+b", buffering=0) as writer:
             writer.write(b"Version 2, longer")
             assert (mapping[:], send(file.fileno())) == (b"V", b"Version 2, longer")
