@@ -43,10 +43,17 @@ def _allocate_in_huge_pages(size: int, count: int) -> list[_PooledBuffer]:
     return [(ctypes.c_ubyte * size).from_buffer(mapping, start + number * size) for number in range(count)]
 
 
+def allocate_aligned(size: int) -> memoryview:
+    """Return a buffer of `size` bytes that starts on a huge page and belongs to no pool. This is safe in a thread."""
+    (buffer,) = _allocate_in_huge_pages(size, 1)
+    return memoryview(buffer).cast("B")
+
+
 class BufferPool:
     """Keeps up to `limit` bytes of buffers, in power-of-two size classes from 64 KiB to 4 MiB, and one above.
 
-    The last class has MAX_OBJECT_SIZE: 4 MiB of a file with their authentication tags. A pool is not thread-safe.
+    The last class has MAX_OBJECT_SIZE: 4 MiB of a file with their authentication tags. Only the event loop's thread
+    may create or use a pool.
     """
 
     def __init__(self, limit: int = 32 * MiB) -> None:

@@ -14,6 +14,7 @@ from curve_storage.consensus.wal.direct_io import MIN_DIRECT_BYTES
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.segment import PAGE
 from curve_storage.errors import DiskFailed
+from curve_storage.system.buffers import BufferPool
 from curve_storage.units import MiB
 
 SEGMENT_SIZE = 16 * MiB
@@ -76,4 +77,12 @@ def test_failed_write_is_not_repeated_through_the_page_cache(tmp_path: Path, mon
     with monkeypatch.context() as patch, pytest.raises(DiskFailed, match="Input/output error"):
         patch.setattr(os, "pwrite", fail)
         file.write_synced(0, [LARGE])
+    file.close()
+
+
+def test_writer_creates_no_buffer_pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It runs in a thread, and a new pool would end the process while the event loop is clearing all pools."""
+    file = RealDisk(tmp_path).create("segment", MiB)
+    monkeypatch.setattr(BufferPool, "__init__", lambda *_arguments: pytest.fail("a pool was created"))
+    file.write_synced(0, [LARGE])
     file.close()

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from curve_storage.consensus.api import Buffer
-from curve_storage.system.buffers import BufferPool
+from curve_storage.system.buffers import allocate_aligned
 from curve_storage.units import KiB, MiB
 
 MIN_DIRECT_BYTES: Final = 256 * KiB
@@ -68,7 +68,7 @@ class DirectIoWriter:
 
     def _write_pages(self, descriptor: int, path: Path, offset: int, buffers: Sequence[Buffer]) -> bool:
         if self._piece is None:
-            self._piece = BufferPool().take(_PIECE_BYTES)
+            self._piece = allocate_aligned(_PIECE_BYTES)
         piece = self._piece
         # The first page keeps the earlier records that precede `offset`.
         filled = offset % _ALIGNMENT
