@@ -1,4 +1,6 @@
-"""Acquire or release exclusive access to a volume: `python exclusive_xattr.py ATTRIBUTE [NODE] DIRECTORY`.
+"""Acquire or release the exclusive write access of this node to a shared `ReadWriteOnce` volume.
+
+Usage: `python exclusive_xattr.py ATTRIBUTE [NODE] DIRECTORY`.
 
 With NODE, the program acquires the access. If another mount has it, the program prints that holder instead. Without
 NODE, it releases the access.

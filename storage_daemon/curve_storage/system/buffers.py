@@ -44,7 +44,7 @@ def _allocate_in_huge_pages(size: int, count: int) -> list[_PooledBuffer]:
 
 
 def allocate_aligned(size: int) -> memoryview:
-    """Return a buffer of `size` bytes that starts on a huge page and belongs to no pool. This is safe in a thread."""
+    """Allocate `size` bytes that are aligned for O_DIRECT. Unlike `BufferPool`, this may be used in any thread."""
     (buffer,) = _allocate_in_huge_pages(size, 1)
     return memoryview(buffer).cast("B")
 

@@ -199,7 +199,7 @@ class Log:
         """For each append, the moment at which the successful close of its handle made it durable."""
 
     def _is_at_risk(self, append: Call) -> bool:
-        """Return whether an outage of its mount may have lost an append, or delayed it beyond later ones."""
+        """Return whether `append` may be lost or reordered, because its mount had an outage before the close."""
         closed = self.closed.get(append, NEVER)
         return any(append.begun < each.end and each.start < closed for each in self.history.silent(append.mount))
 

@@ -29,7 +29,7 @@ _LMDB_MIN_SIZE: Final = 192
 
 
 def is_lock_file_name(name: bytes) -> bool:
-    """Return whether a file with this name may be the lock file of a database."""
+    """Return whether `name` has the form that SQLite in WAL mode or LMDB gives to its lock file."""
     return name == _LMDB_NAME or name.endswith((_SQLITE_SUFFIX, _LMDB_SUFFIX))
 
 

@@ -18,7 +18,7 @@ from curve_storage.units import MiB
 MAX_WINDOW: Final = 5 * OBJECT_SIZE
 """The largest window in bytes. It always includes at least four whole objects."""
 _MIN_WINDOW: Final = MiB
-"""The smallest window, in bytes, of a sequence that is not expected to cover the whole file."""
+"""The smallest read-ahead window in bytes, unless the program is expected to read the whole file."""
 _BYTES_READ_PER_WINDOW_BYTE: Final = 3
 _WHOLE_FILE_FACTOR: Final = 4
 _SKIP_PENALTY: Final = 5

@@ -167,7 +167,7 @@ class MetadataClient(ABC):
 
     @abstractmethod
     def is_waiting_for_lease(self, ino: int) -> bool:
-        """Return whether a request is waiting for another mount to give up an inode."""
+        """Return whether a request is waiting for another mount to return its lease or delegation of an inode."""
 
     def can_journal_data(self, ino: int, length: int) -> bool:
         """Return whether a write with slices of up to `length` bytes can go into the local journal with its data.

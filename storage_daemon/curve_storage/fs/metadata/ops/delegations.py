@@ -54,8 +54,8 @@ def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
     return InodeReply(inode=inode)
 
 
-def give_back(partition: Partition, request: ReturnDelegation) -> InodeReply:
-    """End a delegation at its holder's request."""
+def return_delegation(partition: Partition, request: ReturnDelegation) -> InodeReply:
+    """End a file's write delegation if the mount that sent the request holds it."""
     inode = partition.inode(request.ino)
     if inode.delegated_to == request.session:
         inode.delegated_to = 0

@@ -89,7 +89,7 @@ def apply(partition: Partition, command: JournaledCommand) -> Reply:
         case AcquireDelegation():
             return delegations.acquire(partition, command)
         case ReturnDelegation():
-            return delegations.give_back(partition, command)
+            return delegations.return_delegation(partition, command)
         case ReleaseInode():
             inode = partition.peek(command.ino)
             # If the lease expired before this journal arrived, the inode may already have been released.
