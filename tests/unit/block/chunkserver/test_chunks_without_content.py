@@ -116,7 +116,7 @@ async def half_filled(tmp_path: Path, parts: SimpleNamespace) -> Group:
 
 def restart(group: Group) -> None:
     group.disks[1].open()
-    group.machines[1] = group.disks[1].load()
+    group.machines[1] = group.replicas.machines[1] = group.disks[1].load()
     group.mine.on_membership(Membership(voters=(1, 2, 3)))
     group.mine.context.peers = group.repairer
     group.disks[1].copysets.by_group[group.parts.GROUP] = group.mine
@@ -503,3 +503,26 @@ async def test_lost_file_does_not_read_as_zeros_after_a_crash_before_its_replace
     restart(group)
     assert bytes(await group.read(1, 0, 2)) == block(11) + block(12)
     assert list(path.parent.glob("chunk_*")) == [path]
+
+
+async def test_blocks_that_the_sender_has_lost_are_fetched_when_the_only_current_peer_returns(
+    tmp_path: Path, parts: SimpleNamespace
+) -> None:
+    """The snapshot must not wait for that peer, because the group needs the receiver for its quorum."""
+    group = Group(tmp_path, parts)
+    group.write(1, 0, 11, 12)
+    group.write(1, 1, 22, nodes=(1, 3))
+    await group.mine.checkpoint()
+    group.mine.chunks.get(1).path.unlink()
+    restart(group)
+    assert group.mine.chunks.materialize(1)
+    group.replicas.down = {3}
+    receiver = group.machines[2]
+
+    await copied(group.mine, receiver)
+
+    repairer = Repairer(2, group.replicas)
+    with pytest.raises(Unavailable):
+        await verified_read.read(receiver, 1, 0, 2 * BLOCK_SIZE, repairer)
+    group.replicas.down = set()
+    assert bytes(await verified_read.read(receiver, 1, 0, 2 * BLOCK_SIZE, repairer)) == block(11) + block(22)
