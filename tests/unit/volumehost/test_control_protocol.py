@@ -7,6 +7,8 @@ import errno
 import gc
 import os
 import socket
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, get_args
@@ -253,6 +255,23 @@ async def test_process_with_an_unreadable_report_is_neither_killed_nor_taken_for
         await DataProcess.find(fake.control, SystemClock(), TIMEOUT)
 
     assert fake.is_running and fake.control.exists()
+
+
+ONLY_THE_MAIN_THREAD_EXITS = """
+import ctypes, threading
+threading.Thread(target=threading.Event().wait).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+async def test_watch_does_not_wait_for_the_last_thread_of_an_exiting_process(tmp_path: Path) -> None:
+    """The kernel reports the exit only after the last thread, which may be waiting for the replacement process."""
+    with subprocess.Popen([sys.executable, "-S", "-c", ONLY_THE_MAIN_THREAD_EXITS]) as child:
+        try:
+            process = DataProcess(child.pid, tmp_path / "control", SystemClock())
+            await asyncio.wait_for(process.watch(0.01, 10 * TIMEOUT, lambda _: None), TIMEOUT)
+        finally:
+            child.kill()
 
 
 async def test_process_with_an_unreadable_report_is_not_taken_for_hung(fake: FakeDataProcess) -> None:

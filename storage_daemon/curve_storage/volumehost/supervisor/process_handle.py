@@ -46,6 +46,8 @@ _log = logs.get("data_process")
 # Seconds that a new process may take to answer its first ping, even on a heavily loaded machine.
 _STARTUP_TIMEOUT = 60.0
 _POLL_INTERVAL = 0.02
+# Seconds to wait for the remaining threads of a process that is exiting.
+_EXIT_GRACE_SECONDS = 1.0
 # Seconds to wait for an NBD client that is just closing its connection.
 _DISCONNECT_GRACE_SECONDS = 1.0
 _LOG_LIMIT = 4 << 20
@@ -164,6 +166,13 @@ class DataProcess:
         return not self.exited.done()
 
     @property
+    def _is_exiting(self) -> bool:
+        try:
+            return is_exiting(Path(f"/proc/{self.pid}/stat").read_text())
+        except OSError:
+            return False
+
+    @property
     def is_child(self) -> bool:
         """Whether this volume host started the process, which means that they share a container."""
         if self._child is not None:
@@ -265,12 +274,18 @@ class DataProcess:
     async def watch(self, interval: float, hang_timeout: float, observe: Callable[[Report], None]) -> None:
         """Ping the process until it exits, and pass each report to `observe`.
 
-        The process is killed if it hangs for `hang_timeout` seconds, as measured by `HangTimer`.
+        The process is killed if it hangs for `hang_timeout` seconds, as measured by `HangTimer`. This also returns if
+        the process is stuck in the kernel while exiting. It is then still `alive`, but will never run again.
         """
         hang_timer = HangTimer(self.pid, self._clock)
         # A process gets more time for its first answer, because it may still be loading its code.
         allowed = max(_STARTUP_TIMEOUT, hang_timeout)
         while self.alive:
+            if self._is_exiting:
+                # A thread that drops cached pages can wait for a FUSE request that only the replacement will answer.
+                self.kill()
+                await asyncio.wait([self.exited], timeout=_EXIT_GRACE_SECONDS)
+                return
             try:
                 self.report = await self.call(Ping(), timeout=hang_timeout)
                 hang_timer = HangTimer(self.pid, self._clock)
