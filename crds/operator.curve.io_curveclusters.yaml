@@ -454,7 +454,7 @@ spec:
                 - s3
                 type: object
               encryption:
-                description: Keys for volumes, file systems and all backups. Without it, nothing is encrypted
+                description: Keys for volumes, file systems and all backups. Required with backup
                 properties:
                   secretName:
                     description: Existing Secret whose key keys.json holds a keyring from `curve key generate`.
@@ -462,11 +462,6 @@ spec:
                     maxLength: 253
                     minLength: 1
                     type: string
-                  allowPlainBackups:
-                    default: false
-                    description: Accept backups that are not encrypted, which whoever can write to the bucket can
-                      forge
-                    type: boolean
                 required:
                 - secretName
                 type: object
@@ -1127,6 +1122,9 @@ spec:
             - message: 'the cluster would store nothing: set storage for block volumes, metaserver for file systems,
                 or both'
               rule: has(self.storage) || has(self.metaserver)
+            - message: backup requires encryption.secretName, because all backups are encrypted. Name the Secret
+                with the keyring there
+              rule: '!has(self.backup) || has(self.encryption)'
             - message: storage cannot be added to or removed from an existing cluster. Revert the change; a cluster
                 without data can be deleted and recreated
               rule: has(self.storage) == has(oldSelf.storage)

@@ -1,7 +1,7 @@
-"""Measure what backups store: the increment after scattered writes, and the cost of encryption.
+"""Measure what backups store: the increment after scattered writes.
 
-A full volume is backed up without a keyring, and then with one. Sizes are those of all objects in the backup store. The
-exit status is 1 if a goal is missed or the last backup does not restore exactly.
+Sizes are those of all objects in the backup store. The exit status is 1 if a goal is missed or the last backup does not
+restore exactly.
 """
 
 from __future__ import annotations
@@ -9,18 +9,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
-import secrets
 import signal
 import sys
-from dataclasses import replace
 from pathlib import Path
 
-from bench.block.snapshots import Figure, print_figures, ratio
+from bench.block.snapshots import Figure, print_figures
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.crypto import keyring
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.store.repository import PREFIX
@@ -43,7 +40,6 @@ def _initial_content(offset: int) -> bytes:
 
 async def _measure(playground: Playground, directory: Path, size: int, say: LogFunction) -> list[Figure]:
     store = directory / "backups"
-    keys = directory / "keys.json"
     options = PlaygroundOptions(
         chunkservers=1, disk_size=3 * size + 2 * GiB, sparse=True, volumehost=False, backup_store=str(store)
     )
@@ -67,10 +63,7 @@ async def _measure(playground: Playground, directory: Path, size: int, say: LogF
         volume = await BlockVolume.open(cluster, path=_VOLUME, timeout=_TIMEOUT_SECONDS)
         for offset in range(0, size, _STEP_BYTES):
             await volume.write(offset, _initial_content(offset))
-        plain = await back_up("plain")
-        keys.write_text(keyring.with_new_key(None, secrets.token_bytes(keyring.KEY_BYTES)).encode())
-        await playground.up(replace(options, encryption_keys=keys), timeout=UP_TIMEOUT)
-        encrypted = await back_up("encrypted")
+        full = await back_up("full")
         writes = {at: rng.randbytes(_WRITE_BYTES) for at in rng.sample(range(0, size, _WRITE_BYTES), _WRITES)}
         for offset, data in writes.items():
             await volume.write(offset, data)
@@ -84,11 +77,10 @@ async def _measure(playground: Playground, directory: Path, size: int, say: LogF
     return [
         Figure(
             f"Percent uploaded after {_WRITES} writes of 8 KiB",
-            100 * increment / encrypted,
+            100 * increment / full,
             at_most=3,
-            detail=f"{increment:,.1f} / {encrypted:,.1f} MiB",
+            detail=f"{increment:,.1f} / {full:,.1f} MiB",
         ),
-        ratio("Size of an encrypted backup / that of a plain one", encrypted, plain, "MiB", at_most=1.01),
     ]
 
 

@@ -188,6 +188,7 @@ def lose_node(site: LifecycleInstallation) -> None:
 
 def _set_backup_target(site: LifecycleInstallation, **metadata: int) -> None:
     site.installation.values["cluster"]["spec"]["backup"] = {**_IN_BUCKET, "metadata": metadata}
+    site.installation.add_keyring()
     site.installation.release()
     site.wait("a metadata backup", lambda: site.condition("BackedUp").get("status") == "True")
     site.await_healthy()

@@ -70,7 +70,9 @@ def guides(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iter
         await_rollout(box, installation, with_keys=True)
         yield found
     finally:
-        del cluster["spec"]["encryption"]
+        # An earlier test may have left a backup target, which requires the keyring.
+        if "backup" not in cluster["spec"]:
+            del cluster["spec"]["encryption"]
         cluster["storageClasses"].remove(encrypted)
         Workload(box).remove_all()
         installation.release()

@@ -132,6 +132,7 @@ def configure_backups(box: KubeCluster, installation: Installation) -> None:
     box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
     s3 = {"bucket": "backups", "path": BACKUP_PATH, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
     installation.values["cluster"]["spec"]["backup"] = {"s3": s3}
+    installation.add_keyring()
     installation.release()
 
 

@@ -23,7 +23,7 @@ from e2e.tests.namespaces import Namespace
 from e2e.tests.test_snapshots import await_backup_service, configure_backups
 from testkit.docs.guides import Guides
 from testkit.installation.helm_values import merged
-from testkit.installation.install import CHART, CLUSTER, NAMESPACE, RELEASE, STORAGE_CLASS, Installation
+from testkit.installation.install import CHART, CLUSTER, KEYS_SECRET, NAMESPACE, RELEASE, STORAGE_CLASS, Installation
 from testkit.installation.kubectl_plugin import Plugin
 from testkit.installation.workload import claim, stateful_set
 from testkit.testcluster.cluster import KubeCluster
@@ -62,6 +62,7 @@ def standby_values(first: dict[str, Any], node: str) -> dict[str, Any]:
         "nodes": [node],
         "dataDir": f"{DIRECTORY}/daemons",
         "backup": first["cluster"]["spec"]["backup"],
+        "encryption": first["cluster"]["spec"]["encryption"],
         "etcd": {**first["cluster"]["spec"]["etcd"], "count": 1, **small},
         "mds": {**first["cluster"]["spec"]["mds"], "count": 1, **small},
         "storage": {
@@ -116,6 +117,8 @@ def node(box: KubeCluster, installation: Installation, tmp_path: Path) -> Iterat
         second.add(
             {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "volume-backups"}, "stringData": S3_KEYS}
         )
+        keys = box.get("secret", KEYS_SECRET, "-n", A.curve)["data"]
+        second.add({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": KEYS_SECRET}, "data": keys})
         values = tmp_path / "team-a.yaml"
         values.write_text(json.dumps(standby_values(installation.values, name)))
         second.helm("upgrade", "--install", RELEASE, CHART, "--skip-crds", "--values", values, "--wait=false")

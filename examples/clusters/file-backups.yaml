@@ -14,3 +14,5 @@ spec:
     s3:
       bucket: backups
       region: eu-west-1
+  encryption:
+    secretName: curve-keys  # See docs/how-to/encrypt-data.md#encrypt-backups.

@@ -9,5 +9,5 @@ store:
   options: {endpoint: "https://s3.example.com"}
   # Contains the files AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, which only the user curve should be able to read.
   credentials: /etc/curve/s3
-# To encrypt backups, create this file with `curve key generate FILE`, give it to the user curve, and keep a copy.
-# encryption_keys: /etc/curve/keys.json
+# Encrypts the backups. Create this file with `curve key generate FILE`, give it to the user curve, and keep a copy.
+encryption_keys: /etc/curve/keys.json

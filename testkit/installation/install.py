@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from curve_operator.names import DASHBOARD_AUDIENCE, dashboard_name, dashboard_viewer
+from curve_storage.crypto import keyring
 from curve_storage.units import GiB
 from testkit.testcluster.cluster import KubeCluster
 from testkit.testcluster.images import catalog
@@ -17,6 +19,7 @@ from testkit.testcluster.progress import Progress
 
 NAMESPACE = "curve-system"
 CLUSTER = "curve"
+KEYS_SECRET = "curve-keys"
 STORAGE_CLASS = "curve-block"
 XFS_CLASS = "curve-block-xfs"
 FILES_CLASS = "curve-fs"
@@ -171,6 +174,14 @@ class Installation:
                 "upgrade", "--install", RELEASE, CHART, "--namespace", NAMESPACE, "--create-namespace",
                 "--values", file.name, "--wait=false",
             )  # fmt: skip
+
+    def add_keyring(self) -> None:
+        """Name a keyring in the values. Its Secret is created only once, because the MDS refuses a replaced keyring."""
+        if not self._box.kubectl("get", "secret", KEYS_SECRET, "-n", NAMESPACE, "--ignore-not-found").strip():
+            content = {keyring.SECRET_KEY: keyring.with_new_key(None, os.urandom(keyring.KEY_BYTES)).encode()}
+            metadata = {"name": KEYS_SECRET, "namespace": NAMESPACE}
+            self._box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": content})
+        self.values["cluster"]["spec"]["encryption"] = {"secretName": KEYS_SECRET}
 
     def change_drivers(self, **changed: Any) -> None:
         """Upgrade the release with changed values below `csi`, and wait for the rollout."""

@@ -239,10 +239,10 @@ class WriteTickets(Sample):
 
 
 class MetadataBackups(Sample):
-    """A plain and an encrypted backup of a real etcd."""
+    """A backup of a real etcd."""
 
     _RECORD = records.CounterRecord(name="entry", reserved=1000)
-    _SEALERS = {"plain": Sealer(), "encrypted": Sealer(MASTER_KEYS)}
+    _SEALER = Sealer(MASTER_KEYS)
 
     def write(self, directory: Path) -> None:
         async def back_up(etcd: EtcdCluster) -> None:
@@ -250,32 +250,27 @@ class MetadataBackups(Sample):
             await client.put(self._RECORD.key.encode(), records.encode(self._RECORD))
             database = b"".join([each async for each in snapshot.take(client)])
             await client.close()
-            for name, sealer in self._SEALERS.items():
-                bucket = MemoryBucket()
-                await MetadataStore(bucket, 60, lambda each=sealer: each).upload(
-                    io.BytesIO(database), sealer, "c", 4, 5
-                )
-                (directory / name).mkdir()
-                for key, data in bucket.objects.items():
-                    (directory / name / key).write_bytes(data)
+            bucket = MemoryBucket()
+            await MetadataStore(bucket, 60, lambda: self._SEALER).upload(io.BytesIO(database), self._SEALER, "c", 4, 5)
+            for key, data in bucket.objects.items():
+                (directory / key).write_bytes(data)
 
         with tempfile.TemporaryDirectory() as scratch, EtcdCluster(Path(scratch)) as etcd:
             asyncio.run(back_up(etcd))
 
     def check(self, directory: Path) -> None:
-        async def restore(objects: Path, sealer: Sealer) -> None:
+        async def restore() -> None:
             bucket = MemoryBucket()
             file = io.BytesIO()
-            bucket.objects = {each.name: each.read_bytes() for each in objects.iterdir()}
-            store = MetadataStore(bucket, 60, lambda: sealer)
+            bucket.objects = {each.name: each.read_bytes() for each in directory.iterdir()}
+            store = MetadataStore(bucket, 60, lambda: self._SEALER)
             (manifest,) = await store.read_newest("c", 2)
             assert (manifest.serial, manifest.created_ms) == (4, 5)
             await store.download(manifest, file)
             pairs = snapshot.read(file.getvalue(), records.PREFIX.encode(), where="sample")
             assert [records.decode(key.decode(), value) for key, value in pairs.items()] == [self._RECORD]
 
-        for name, sealer in self._SEALERS.items():
-            asyncio.run(restore(directory / name, sealer))
+        asyncio.run(restore())
 
 
 class KubernetesNames(Sample):

@@ -39,6 +39,8 @@ class Edit:
     @property
     def base(self) -> dict[str, Any]:
         """The spec before the edit."""
+        if self.field == "backup":
+            return {**BASE, "encryption": {"secretName": "keys"}}
         if self.field.startswith("storage.volumeClaimSets"):
             return {"nodes": ["n0", "n1", "n2"], "storage": {"volumeClaimSets": [CLAIM_SET]}}
         if self.field.startswith("metaserver.volumeClaimSets"):
@@ -180,8 +182,9 @@ EDITS = (
     Edit("etcd.replaceAfter", 20, why="no member is removed unless the others have a majority"),
     Edit("etcd.endpoints", ["a:2379"], "cannot move between its own etcd"),
     Edit("etcd.endpoints", [], why="the same as none"),
-    Edit("encryption", {"secretName": "keys", "allowPlainBackups": True}, why=f"the MDS and {BACKUP}"),
+    Edit("encryption", {"secretName": "keys"}, why=f"the MDS and {BACKUP}"),
     Edit("backup", {"metadata": {"intervalSeconds": 600, "keep": 3}, "s3": TO_S3}, why=BACKUP),
+    Edit("backup.s3", TO_S3, "backup requires encryption.secretName"),
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),
     Edit("etcd.volumeClaim.storageClassName", "fast", "etcd.volumeClaim cannot change"),
     Edit("etcd.peerPort", 2390, "etcd.peerPort cannot change"),

@@ -7,6 +7,10 @@ from pydantic import Field
 from curve_operator.api.base import ApiModel
 from curve_operator.api.s3 import S3Bucket
 
+BACKUP_NEEDS_KEYRING = (
+    "backup requires encryption.secretName, because all backups are encrypted. Name the Secret with the keyring there"
+)
+
 
 class MetadataBackups(ApiModel):
     """The periodic backups of the cluster's metadata."""
@@ -30,8 +34,4 @@ class Encryption(ApiModel):
         max_length=253,
         description="Existing Secret whose key keys.json holds a keyring from `curve key generate`. Keep a copy of it "
         "outside the cluster",
-    )
-    allow_plain_backups: bool = Field(
-        default=False,
-        description="Accept backups that are not encrypted, which whoever can write to the bucket can forge",
     )

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.backup import Backup, Encryption
+from curve_operator.api.backup import BACKUP_NEEDS_KEYRING, Backup, Encryption
 from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
@@ -604,6 +604,7 @@ class ClusterSpec(ApiModel):
                 "has(self.storage) || has(self.metaserver)",
                 "the cluster would store nothing: set storage for block volumes, metaserver for file systems, or both",
             ),
+            rule("!has(self.backup) || has(self.encryption)", BACKUP_NEEDS_KEYRING),
             rule(
                 "has(self.storage) == has(oldSelf.storage)",
                 "storage cannot be added to or removed from an existing cluster. Revert the change; a cluster without "
@@ -655,7 +656,7 @@ class ClusterSpec(ApiModel):
         description="Target for the backups of volumes and shared files. The metadata is backed up to it automatically",
     )
     encryption: Encryption | None = Field(
-        default=None, description="Keys for volumes, file systems and all backups. Without it, nothing is encrypted"
+        default=None, description="Keys for volumes, file systems and all backups. Required with backup"
     )
     snap_shot_clone: SnapShotClone | None = Field(
         default=None, description="The service that makes backups and copies volumes. It always runs"

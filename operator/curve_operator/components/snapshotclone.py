@@ -19,7 +19,7 @@ from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
-from curve_operator.api.backup import MetadataBackups
+from curve_operator.api.backup import BACKUP_NEEDS_KEYRING, MetadataBackups
 from curve_operator.api.cluster_spec import SnapShotClone
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components import mds
@@ -53,6 +53,8 @@ def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
     s3 = backup.s3 if backup else None
     if section.port == section.http_port:
         reader.problems.append(f"snapShotClone.port and snapShotClone.httpPort are both {section.port}: give two ports")
+    if backup and not encryption:
+        reader.problems.append(BACKUP_NEEDS_KEYRING)
     options = {"endpoint": s3.endpoint, "region": s3.region, **s3.connection_options()} if s3 else {}
     return SnapshotCloneSettings(
         count=section.count,
@@ -65,7 +67,6 @@ def parse_spec(reader: SpecReader) -> SnapshotCloneSettings:
         credentials_secret=s3.secret_ref.name if s3 and s3.secret_ref else "",
         metadata=backup.metadata if backup else MetadataBackups(),
         keys_secret=encryption.secret_name if encryption else "",
-        allow_plain_backups=bool(encryption and encryption.allow_plain_backups),
         users_secret=section.rest_users_secret or "",
         account=section.service_account_name or "default",
         bytes_per_second=section.bytes_per_second or "",
@@ -227,7 +228,6 @@ def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, en
             config["store"]["credentials"] = "/etc/curve-s3"
     if desired.keys_secret:
         config["encryption_keys"] = ENCRYPTION_KEYS
-        config["allow_plain_backups"] = desired.allow_plain_backups
     if desired.users_secret:
         config["rest"] = {"listen": f"0.0.0.0:{desired.rest_port}", "users": "/etc/curve-users"}
     if desired.bytes_per_second:

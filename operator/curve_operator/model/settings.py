@@ -161,7 +161,6 @@ class SnapshotCloneSettings:
         credentials_secret: The Secret with the S3 credentials for the backup target.
         keys_secret: The Secret with the keyring that encrypts data and backups.
         metadata: The settings of the metadata backups.
-        allow_plain_backups: Whether backups that are not encrypted are accepted.
         bytes_per_second: The limit on the data that all tasks together transfer.
         users_secret: The Secret with the users of the REST API, which is served only if this is set.
         account: The ServiceAccount of its pods.
@@ -176,7 +175,6 @@ class SnapshotCloneSettings:
     credentials_secret: str
     metadata: MetadataBackups
     keys_secret: str
-    allow_plain_backups: bool
     users_secret: str
     account: str
     bytes_per_second: str

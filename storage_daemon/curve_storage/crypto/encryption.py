@@ -12,9 +12,6 @@ identifies a master key whatever its name is.
 
 The checksum needs no key and is verified first, so that a damaged header is reported as corruption and not as a wrong
 key. The tag detects forgery.
-
-Without a keyring, an envelope is *plain*. It has the same form and size, with an empty key name and a master key of
-zeros, but stays readable, and its tag only detects damage.
 """
 
 from __future__ import annotations
@@ -42,7 +39,6 @@ MAGIC: Final = b"CURVEENC"
 _HEADER: Final = struct.Struct(f"<8sI{MAX_NAME_LENGTH}s8s32s")
 _ZERO_NONCE: Final = bytes(12)
 """A fixed nonce is safe for envelopes, because each has its own key, which is derived from its random salt."""
-_PLAIN_KEY: Final = bytes(KEY_BYTES)
 _ADD_KEY: Final = "Add that key to the keyring; on Kubernetes, that is the Secret in spec.encryption.secretName"
 
 
@@ -51,72 +47,56 @@ class WrongKey(FailedPrecondition):
 
 
 class Cipher:
-    """AES-256-GCM under one key. If `encrypts` is false, it leaves data as it is and only appends a tag (GMAC)."""
+    """AES-256-GCM under one key."""
 
-    def __init__(self, key: bytes, *, encrypts: bool) -> None:
+    def __init__(self, key: bytes) -> None:
         self._gcm = AESGCM(key)
-        self._encrypts = encrypts
 
-    def seal(self, nonce: bytes, data: bytes, associated: bytes = b"") -> bytes:
-        """Return `data`, encrypted if `encrypts` is true, followed by its authentication tag.
+    def seal(self, nonce: bytes, data: bytes, associated: bytes | memoryview = b"") -> bytes:
+        """Return `data` encrypted, followed by a tag that authenticates it and `associated`.
 
         The nonce has 12 bytes, and must never be used again with this key.
         """
-        if self._encrypts:
-            return self._gcm.encrypt(nonce, data, associated)
-        return data + self._gcm.encrypt(nonce, b"", associated + data)
+        return self._gcm.encrypt(nonce, data, associated)
 
-    def unseal(self, nonce: bytes, sealed: bytes, associated: bytes = b"") -> bytes:
+    def unseal(self, nonce: bytes, sealed: bytes, associated: bytes | memoryview = b"") -> bytes:
         """Verify and decrypt the output of `seal`, and return the data. Raise Corruption if the tag is wrong."""
         try:
-            if self._encrypts:
-                return self._gcm.decrypt(nonce, sealed, associated)
-            data = sealed[:-TAG_BYTES]
-            self._gcm.decrypt(nonce, sealed[-TAG_BYTES:], associated + data)
+            return self._gcm.decrypt(nonce, sealed, associated)
         except InvalidTag:
             raise Corruption("the data fails authentication, so it was damaged, changed or exchanged") from None
-        return data
 
 
 @dataclass(frozen=True)
 class Sealer:
-    """Encrypts and authenticates backup data as envelopes that name their master key, and decrypts them.
+    """Encrypts and authenticates backup data as envelopes that name their master key, and decrypts them."""
 
-    Without a keyring, envelopes are plain: they are not encrypted, and their tags only detect damage.
-
-    Attributes:
-        allow_plain: Whether to open plain envelopes although there is a keyring. Anybody can forge those.
-    """
-
-    keyring: Keyring | None = None
-    allow_plain: bool = False
+    keyring: Keyring
 
     @property
     def active_key(self) -> str:
-        """The name of the master key that encrypts new backup data, or an empty string if there is no keyring."""
-        return self.keyring.active if self.keyring else ""
+        """The name of the master key that encrypts new backup data."""
+        return self.keyring.active
 
     def seal(self, message: bytes, purpose: bytes) -> bytes:
         """Encrypt and authenticate a message, and return it with a header that names the master key (an envelope).
 
-        Without a keyring, it is not encrypted. It opens only for the same `purpose`, such as the name of its object.
+        It opens only for the same `purpose`, such as the name of its object.
         """
-        master = self.keyring.keys[self.active_key] if self.keyring else _PLAIN_KEY
+        master = self.keyring.keys[self.active_key]
         salt = secrets.token_bytes(32)
         header = _HEADER.pack(MAGIC, VERSION, self.active_key.encode(), _fingerprint(master), salt)
-        cipher = Cipher(_derive(master, salt, b"curve envelope"), encrypts=self.keyring is not None)
+        cipher = Cipher(_derive(master, salt, b"curve envelope"))
         envelope = header + cipher.seal(_ZERO_NONCE, message, header + purpose)
         return envelope + hashlib.sha256(envelope).digest()
 
     def unseal(self, envelope: bytes, purpose: bytes) -> tuple[bytes, str]:
         """Verify and decrypt the output of `seal` (an envelope), and return the message and its key's present name.
 
-        The name is empty if the envelope is plain, that is, not encrypted.
-
         Raises:
             Corruption: The envelope is damaged or forged, or was made for another purpose.
             NewerVersion: It has a newer format.
-            WrongKey: The keyring lacks its key, or it is plain and that is not allowed.
+            WrongKey: The keyring lacks its key.
         """
         body = envelope[:-CHECKSUM_BYTES]
         checksum = envelope[-CHECKSUM_BYTES:]
@@ -127,12 +107,12 @@ class Sealer:
             raise NewerVersion(f"the data has format {version}, which is newer than this release", todo="Upgrade Curve")
         name = self._present_name(padded.rstrip(b"\0").decode(errors="replace"), fingerprint)
         master = self._find_key(name)
-        if name and fingerprint != _fingerprint(master):
+        if fingerprint != _fingerprint(master):
             raise WrongKey(
                 f"the data is encrypted with a key named {name!r} that differs from the one in the keyring",
                 todo="Use the keyring of the cluster that wrote it",
             )
-        cipher = Cipher(_derive(master, salt, b"curve envelope"), encrypts=bool(name))
+        cipher = Cipher(_derive(master, salt, b"curve envelope"))
         return cipher.unseal(_ZERO_NONCE, body[_HEADER.size :], body[: _HEADER.size] + purpose), name
 
     def _present_name(self, recorded_name: str, fingerprint: bytes) -> str:
@@ -140,21 +120,11 @@ class Sealer:
 
         If no key has the fingerprint, this is the recorded name, under which the key is reported as missing or wrong.
         """
-        if not recorded_name or not self.keyring:
-            return recorded_name
         names = [name for name, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
         return names[0] if names and recorded_name not in names else recorded_name
 
     def _find_key(self, name: str) -> bytes:
-        if not name and self.keyring and not self.allow_plain:
-            raise WrongKey(
-                "the data is not encrypted, so anybody who can write to the store may have forged it",
-                todo="If you trust it, set spec.encryption.allowPlainBackups of the CurveCluster, or "
-                "`allow_plain_backups` in the service's configuration",
-            )
-        if not name:
-            return _PLAIN_KEY
-        if self.keyring is None or name not in self.keyring.keys:
+        if name not in self.keyring.keys:
             raise WrongKey(
                 f"the data is encrypted with the key {name!r}, which is not in the keyring",
                 todo=_ADD_KEY,

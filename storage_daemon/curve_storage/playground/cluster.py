@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import secrets
 import shutil
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -51,6 +52,7 @@ from curve_storage.playground.readiness import StartupWaiter
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.programs import check_server_extra
 from curve_storage.startup.tls_mode import TlsMode, write_mode
+from curve_storage.system.atomic_file import write_atomic
 from curve_storage.units import GiB, format_size
 
 WRITE_BACK_TIMEOUT = 60.0
@@ -78,7 +80,7 @@ class PlaygroundOptions:
         metaservers: The number of metaservers that `files` adds, and of their copysets.
         snapshotclone: Add the snapshotclone service. The commands always set it. Tests may run their own instances.
         backup_store: Run that service with this directory or s3:// location for backups. `down` never deletes it.
-        encryption_keys: The file with the keyring for encryption at rest.
+        encryption_keys: The file with the keyring for encryption at rest. With `backup_store`, there is a default.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
@@ -299,7 +301,7 @@ class Playground:
         is_new = not self.exists
         settings = self._load_or_create_state(options)
         former_keys = settings.encryption_keys
-        _apply_backup_store_and_keys(settings, options)
+        _apply_backup_store_and_keys(settings, options, self.directory)
         changes_keys = settings.encryption_keys != former_keys
         settings.snapshotclone |= options.snapshotclone or bool(settings.backup_store)
         adds_files = options.files and not settings.metaservers
@@ -481,7 +483,7 @@ class Playground:
                 entry.unlink()
 
 
-def _apply_backup_store_and_keys(settings: state.PlaygroundState, options: PlaygroundOptions) -> None:
+def _apply_backup_store_and_keys(settings: state.PlaygroundState, options: PlaygroundOptions, directory: Path) -> None:
     """Update these two settings. If either changes, stop the snapshotclone service, so that `up` starts it again."""
     store = _prepare_backup_store(options.backup_store) if options.backup_store else settings.backup_store
     keys = settings.encryption_keys
@@ -489,11 +491,32 @@ def _apply_backup_store_and_keys(settings: state.PlaygroundState, options: Playg
         # This only checks that the file is a valid keyring.
         keyring.load(options.encryption_keys)
         keys = str(options.encryption_keys.absolute())
+    elif store and not keys:
+        keys = str(_prepare_keyring(beside=directory.absolute() if "://" in store else Path(store)))
     if (store, keys) != (settings.backup_store, settings.encryption_keys):
         settings.backup_store = store
         settings.encryption_keys = keys
         if service := settings.identity("snapshotclone"):
             terminate([service])
+
+
+def _prepare_keyring(*, beside: Path) -> Path:
+    """Return the default keyring for a backup store, creating it if it is missing.
+
+    It lies outside the playground, because the backups outlive that, and playgrounds that share a store must share it.
+    """
+    path = beside.with_name(f"{beside.name}-keys.json")
+    if not path.exists():
+        content = keyring.with_new_key(None, secrets.token_bytes(keyring.KEY_BYTES)).encode()
+        try:
+            write_atomic(path, content.encode())
+        except OSError as error:
+            raise InvalidArgument(
+                f"cannot create a keyring for the backups: {error.strerror}",
+                where=str(path),
+                todo="Pass one with --encryption-keys",
+            ) from error
+    return path
 
 
 def _prepare_backup_store(store: str) -> str:

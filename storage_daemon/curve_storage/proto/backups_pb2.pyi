@@ -195,7 +195,7 @@ class Backup(_message.Message):
     files: _builtins.int
     max_files: _builtins.int
     key: _builtins.str
-    """The name of the key in the keyring that is needed to read it. Empty if it is not encrypted."""
+    """The name of the key in the keyring that is needed to read it."""
     source_encrypted: _builtins.bool
     """Whether its source was encrypted. By default, a restored volume is too."""
     @_builtins.property
@@ -820,7 +820,6 @@ class KeyUse(_message.Message):
     BACKUPS_FIELD_NUMBER: _builtins.int
     METADATA_BACKUPS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """Empty for backups that are not encrypted."""
     active: _builtins.bool
     backups: _builtins.int
     metadata_backups: _builtins.int

@@ -87,10 +87,8 @@ class SnapshotCloneConfig(ConfigModel):
     store: StoreConfig | None = Field(default=None, description="Without a store, the service makes only copies")
     encryption_keys: Path | None = Field(
         default=None,
-        description="File with the keyring that encrypts and authenticates backups, which may change at any time",
-    )
-    allow_plain_backups: bool = Field(
-        default=False, description="Read backups that are not encrypted although there is a keyring"
+        description="File with the keyring that encrypts and authenticates backups, which may change at any time. "
+        "Required with `store`",
     )
     collector_interval: float = Field(
         default=86400.0,
@@ -117,6 +115,16 @@ class SnapshotCloneConfig(ConfigModel):
     election_ttl: float = Field(default=5.0, ge=1)
     log_level: Literal["debug", "info", "warning", "error"] = "info"
 
+    @model_validator(mode="after")
+    def _check_keyring(self) -> SnapshotCloneConfig:
+        if self.store is not None and self.encryption_keys is None:
+            raise ValueError(
+                "`store` requires `encryption_keys`, because all backups are encrypted. Create a keyring with "
+                "`curve key generate FILE`"
+            )
+        return self
+
     def read_sealer(self) -> Sealer:
-        """Load the keyring. Raise ConfigError if it is missing or invalid, so that no backup is plain by accident."""
-        return Sealer(keyring.load(self.encryption_keys) if self.encryption_keys else None, self.allow_plain_backups)
+        """Load the keyring of a service that has a store. Raise ConfigError if it is missing or invalid."""
+        assert self.encryption_keys is not None
+        return Sealer(keyring.load(self.encryption_keys))

@@ -100,7 +100,6 @@ class SnapshotCloneDaemon:
             self._store_options.clear()
             self._store_options.update(options)
         if self._repository is not None:
-            # Turning encryption on or off needs a restart, because an upload cannot change between the two.
             self._repository.sealer = self._config.read_sealer()
 
     def ready(self) -> str | None:

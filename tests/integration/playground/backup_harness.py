@@ -21,6 +21,7 @@ from curve_storage.clock import Clock, SystemClock
 from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.crypto import keyring
 from curve_storage.objectstore.location import open_store
 from curve_storage.playground import Playground
 from curve_storage.proto import backups_pb2 as pb
@@ -120,12 +121,19 @@ class Site:
         self.client = BackupClient(self.mds, None)
         self.stack = AsyncExitStack()
 
+    def keys(self) -> Path:
+        """Return the playground's keyring or, if it has none, one that lies beside the store."""
+        path = Path(self.layout.state.encryption_keys or self.store.with_name("site-keys.json"))
+        if not path.exists():
+            path.write_text(keyring.with_new_key(None, random.randbytes(keyring.KEY_BYTES)).encode())
+        return path
+
     def config(self, **settings: Any) -> SnapshotCloneConfig:
         rpc, http = (f"127.0.0.1:{port}" for port in free_ports(2))
         base = {"name": rpc, "listen": rpc, "advertise": rpc, "http": http, "mds": self.layout.mds_addresses}
         etcd = {"endpoints": [self.layout.address("etcd.client")]}
-        store = {"location": str(self.store)}
-        return SnapshotCloneConfig.model_validate(base | {"etcd": etcd, "store": store, "election_ttl": 60} | settings)
+        target = {"store": {"location": str(self.store)}, "encryption_keys": self.keys()}
+        return SnapshotCloneConfig.model_validate(base | target | {"etcd": etcd, "election_ttl": 60} | settings)
 
     async def elect(
         self, hook: Hook = _no_hook, *, clock: Clock | None = None, timeout: float = 300.0, **settings: Any
@@ -142,7 +150,9 @@ class Site:
         store = intercept(open_store(str(self.store), PREFIX, {}), hook, "put get delete listing")
         table = TaskTable(etcd, fenced := FencedStore(etcd, election))
         await election.campaign()
-        manager = Manager(TermContext(config, cluster, table, Repository(store, timeout), election.term))
+        manager = Manager(
+            TermContext(config, cluster, table, Repository(store, timeout, config.read_sealer()), election.term)
+        )
         for close in (cluster.close, etcd.close, election.resign, manager.runner.close):
             stack.push_async_callback(close)
         await manager.runner.resume()

@@ -262,7 +262,7 @@ async def test_backup_survives_that_another_cluster_deletes_its_parent(site: Sit
     parent = await active.back_up("a")
     backup = await active.start_backup("b")
     await until(lambda: pause.reached)
-    await Repository(DirectoryStore(site.objects), 60).delete_index(parent.id)
+    await Repository(DirectoryStore(site.objects), 60, site.config().read_sealer()).delete_index(parent.id)
     pause.resume.set()
     await active.finish(backup)
     await active.collect()

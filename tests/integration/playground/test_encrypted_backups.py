@@ -17,6 +17,7 @@ from curve_storage.playground.processes import kill
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.store import format
 from tests.integration.playground.backup_harness import Site, image, until
+from tests.unit.snapshotclone.rig import FOREIGN_SEALER
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600), pytest.mark.slow]
 OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, volumehost=False)
@@ -59,24 +60,24 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     assert not any(text in stored for text in (b"secret-name", content[0][:32], b"\x28\xb5\x2f\xfd\x60"))
     forged = {
         name: json.loads((await run("backup", "create", "/secret-name", "--name", name, "-o", "json")).stdout)["id"]
-        for name in ("changed", "exchanged", "plain")
+        for name in ("changed", "exchanged", "foreign")
     }
     await site.cluster.close()
 
     kill(playground.processes())
     await playground.down(delete=True)
-    changed, exchanged, plain = (site.objects / "index" / each for each in forged.values())
+    changed, exchanged, foreign = (site.objects / "index" / each for each in forged.values())
     exchanged.write_bytes(data := changed.read_bytes())
     changed.write_bytes(data[:100] + bytes([data[100] ^ 1]) + data[101:])
-    index = format.decode_index(plain.read_bytes(), plain.name, Sealer(keyring.load(keys)))
-    plain.write_bytes(format.encode_index(index, Sealer()))
+    index = format.decode_index(foreign.read_bytes(), foreign.name, Sealer(keyring.load(keys)))
+    foreign.write_bytes(format.encode_index(index, FOREIGN_SEALER))
     both = json.loads(keys.read_text())["keys"]
     keys.write_text(json.dumps({"active": "k2", "keys": {"k2": both["k2"]}}))
     await playground.up(options, timeout=180)
     site = Site(playground, store)
     listing = (await run("backup", "list")).stdout
     assert "the key 'k1', which is not in the keyring" in listing and "monday" not in listing
-    for name, cause in (("changed", "checksum"), ("exchanged", "authentication"), ("plain", "not encrypted")):
+    for name, cause in (("changed", "checksum"), ("exchanged", "authentication"), ("foreign", "not in the keyring")):
         refused = await run("backup", "restore", forged[name], f"/{name}", check=False)
         assert refused.returncode and cause in refused.stderr, refused.stderr
     await run("backup", "restore", "/secret-name@tuesday", "/restored")

@@ -26,6 +26,7 @@ from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.startup.config import EtcdConfig
 from tests.simulation.cluster.administrator import Administrator
+from tests.simulation.cluster.snapshotclone import KEYRING
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import MDS, ClientMachine, StorageMachine, World
 from tests.simulation.fs.store import Store
@@ -67,7 +68,7 @@ class ServiceMachine(ClientMachine):
         super().__init__(world, name)
         self.manager: ReplicationManager | None = None
         self.is_stubborn = False
-        self.sealer = Sealer(world.master_keys)
+        self.sealer = Sealer(world.master_keys or KEYRING)
         self._store = store
 
     async def work(self, cluster: Cluster) -> None:

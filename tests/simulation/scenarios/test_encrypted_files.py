@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 
-from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.admin import fsck, lifecycle, partitions, paths, quotas
@@ -108,9 +107,6 @@ async def test_clones_and_restores_get_the_encryption_of_their_file_system(admin
 
     with pytest.raises(AlreadyExists, match="different encryption"):
         await create(admin, "plain", encrypted=True)
-    admin.service.manager.context.repository.sealer = Sealer()
-    with pytest.raises(FailedPrecondition, match="no keyring"):
-        await admin.start_backup("second")
 
 
 @encrypted

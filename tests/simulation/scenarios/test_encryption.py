@@ -18,7 +18,7 @@ import pytest
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
-from curve_storage.crypto.encryption import KeyWrapper, Sealer
+from curve_storage.crypto.encryption import KeyWrapper
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition
 from curve_storage.mds.master_keys import RELOAD_SECONDS
@@ -131,9 +131,6 @@ async def test_snapshots_clones_and_backups_store_no_plaintext_and_survive_a_rot
 
     await service.finish((await service.manager.restore(backup, TargetVolume(path="/out", encrypted=False))).id)
     assert (await admin.read("/out"), on_disks(admin, "aefd")) == ("aefd", "aefd")
-    service.manager.context.repository.sealer = Sealer()
-    with pytest.raises(FailedPrecondition, match="no keyring"):
-        await service.start_backup("/v", "plain")
 
 
 @encrypted

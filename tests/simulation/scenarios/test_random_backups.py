@@ -19,7 +19,6 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
-from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.state.tasks import TargetVolume
@@ -37,6 +36,7 @@ from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.world import FILESYSTEM, FilesWorld, MetaMachine
 from tests.simulation.runtime.patches import simulated
 from tests.support.memory_bucket import MemoryBucket
+from tests.unit.snapshotclone.rig import FOREIGN_SEALER
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
 ACTIONS = {
@@ -291,7 +291,7 @@ class Run:
                 forged = f"{rng.getrandbits(32):08x}{(self.bucket.names('index/') or [name])[0][14:]}"
                 if format.is_id(forged):
                     header = format.BackupHeader(id=forged, name="backup-0", volume_path="/v", sn=len(self.expected))
-                    objects[f"index/{forged}"] = format.encode_index(format.Index(header), Sealer())
+                    objects[f"index/{forged}"] = format.encode_index(format.Index(header), FOREIGN_SEALER)
 
     async def change_the_bucket(self) -> None:
         self.bucket.failures, self.bucket.lies = self.rng.choice(((0, 0), (0.1, 0), (0, 0.05), (0.05, 0.05)))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import FailedPrecondition, Fenced, InvalidArgument, NoSpace, Unavailable
 from curve_storage.mds.snapshots import registry, usage
 from curve_storage.mds.view.space_reserve import SpaceReserve
@@ -570,7 +571,7 @@ def test_outage_harms_neither_the_application_nor_the_last_point(fault: str) -> 
 
 @slow
 @pytest.mark.usefixtures("small_objects")
-@pytest.mark.parametrize("damage", ["missing", "flipped", "exchanged", "plain", "everything"])
+@pytest.mark.parametrize("damage", ["missing", "flipped", "exchanged", "forged", "everything"])
 def test_damaged_objects_are_uploaded_again(damage: str) -> None:
     with replicating(encrypted=True) as (a, b):
         apply_half(a, b)
@@ -583,7 +584,9 @@ def test_damaged_objects_are_uploaded_again(damage: str) -> None:
             objects[last] = {
                 "flipped": objects[last][:-1] + bytes([objects[last][-1] ^ 1]),
                 "exchanged": objects[a.data_objects()[0]],
-                "plain": format.seal(format.Changes(2 * GiB, []), last, Sealer()),
+                "forged": format.seal(
+                    format.Changes(2 * GiB, []), last, Sealer(Keyring("other", {"other": bytes(32)}))
+                ),
             }[damage]
         heal(b)
         b.until(lambda: b.read_point() != FIRST, 200, 1)
@@ -591,36 +594,24 @@ def test_damaged_objects_are_uploaded_again(damage: str) -> None:
 
 
 @slow
-def test_forged_offer_in_a_plain_store_touches_no_other_volume() -> None:
+def test_offer_of_a_compromised_site_touches_no_other_volume() -> None:
     with replicating() as (a, b):
         b.do(b.admin.create("/victim", "vvvv"))
         primary, [victim] = b.status().peer_cluster_id, [v for v in list_volumes(b) if v.path == "/victim"]
         a.stop()
         path = f"state-shop/{primary}"
-        state = format.unseal(a.store.objects[path], path, Sealer(), format.State)
+        state = format.unseal(a.store.objects[path], path, a.service.sealer, format.State)
         forged = format.OfferedVolume(
             uid=f"{victim.id:016x}", key="/victim", description="", size=2 * GiB, pool="../x", encrypted=False,
             properties=VolumeProperties(), is_full=True, has_changes=True,
         )  # fmt: skip
         offer = format.Offer(point=PointId(999, state.id, "0" * 8), base=None, volumes=(forged,))
-        a.store.objects[path] = format.seal(replace(state, offer=offer), path, Sealer())
+        a.store.objects[path] = format.seal(replace(state, offer=offer), path, a.service.sealer)
         path = f"data-shop-{primary}/{format.changes_name(offer.id, forged.uid, 0)}"
         changes = format.Changes(2 * GiB, [format.Extent(0, BLOCK_SIZE, b"!" * BLOCK_SIZE)])
-        a.store.objects[path] = format.seal(changes, path, Sealer())
+        a.store.objects[path] = format.seal(changes, path, a.service.sealer)
         b.wait_for_point(**{"/victim": "!..."})
         assert b.do(b.admin.read("/victim")) == "vvvv"
-
-
-@slow
-def test_encrypted_volume_is_not_sent_without_a_keyring() -> None:
-    with replicating(encrypted=True) as (a, b):
-        for site in (a, b):
-            site.stop()
-            site.service.sealer = Sealer()
-            site.start()
-        a.write(**SECOND)
-        a.wait_for(pb.PHASE_FAILING, "has no keyring")
-        assert not a.data_objects() and b.read_point() == FIRST
 
 
 @slow
@@ -928,9 +919,9 @@ def test_forged_counter_does_no_lasting_harm(field: str) -> None:
         path = f"state-shop/{b.status().peer_cluster_id}"
         highest = 2**64 - 1
         a.stop()
-        state = format.unseal(a.store.objects[path], path, Sealer(), format.State)
+        state = format.unseal(a.store.objects[path], path, a.service.sealer, format.State)
         forged = highest if field == "term" else (PointId(highest, state.id, "0" * 8),)
-        a.store.objects[path] = format.seal(replace(state, offer=None, **{field: forged}), path, Sealer())
+        a.store.objects[path] = format.seal(replace(state, offer=None, **{field: forged}), path, a.service.sealer)
         b.apply(pb.ROLE_PRIMARY, force=b.status().force_token)
         b.until(lambda: b.status().role == pb.ROLE_PRIMARY, 5)
         b.write(**SECOND)

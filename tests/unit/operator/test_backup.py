@@ -35,7 +35,7 @@ def test_healthy_cluster_without_a_target_says_so(world: Any) -> None:
 
 
 def test_status_follows_the_service_and_remembers_the_last_backup(world: Any) -> None:
-    world.resource["spec"]["backup"] = {"s3": {"bucket": "b"}}
+    world.resource["spec"] |= {"backup": {"s3": {"bucket": "b"}}, "encryption": {"secretName": "keys"}}
     world.settle()
     assert report(world, BackupView())[0] == ("Healthy", "Unknown", "")
     assert report(world, BackupView(last=NOON))[0] == ("Healthy", "True", NOON)
@@ -45,7 +45,7 @@ def test_status_follows_the_service_and_remembers_the_last_backup(world: Any) ->
 
 
 def test_backup_in_the_previous_bucket_does_not_make_the_condition_true(world: Any) -> None:
-    world.resource["spec"]["backup"] = {"s3": {"bucket": "old"}}
+    world.resource["spec"] |= {"backup": {"s3": {"bucket": "old"}}, "encryption": {"secretName": "keys"}}
     world.settle()
     world.resource["spec"]["backup"] = {"s3": {"bucket": "new"}}
     for _ in range(2):

@@ -14,7 +14,9 @@ from curve_kube.objects.core import Node
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.pods import Pod
+from curve_operator.api.backup import BACKUP_NEEDS_KEYRING
 from curve_operator.controllers.cluster import observe
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.actions import Delete
 from curve_storage.errors import Unavailable
@@ -25,6 +27,7 @@ from tests.support.fake_api_server import FakeApiServer
 
 NAME = "demo-snapshotclone"
 S3 = {"bucket": "b", "path": "/p/", "endpoint": "https://s3", "secretRef": {"name": "keys"}}
+TARGET = {"backup": {"s3": S3}, "encryption": {"secretName": "master-keys"}}
 
 
 def start(world: Any, directory: Path, **spec: Any) -> tuple[SnapshotCloneConfig, dict[str, str]]:
@@ -54,7 +57,7 @@ def test_service_runs_without_any_setting(world: Any, tmp_path: Path) -> None:
 
 def test_condition_is_not_true_until_the_pods_have_the_new_bucket(world: Any) -> None:
     world.settle()
-    world.resource["spec"]["backup"] = {"s3": S3}
+    world.resource["spec"] |= TARGET
     world.step()
     assert (condition(world).status, world.status().health) == ("Unknown", "Healthy")
     world.settle()
@@ -70,7 +73,7 @@ def test_one_ready_pod_of_two_makes_the_condition_true_only_with_the_new_bucket(
 
     start(world, tmp_path, snapShotClone={"count": 2})
     assert report() == ("True", "Degraded")
-    world.resource["spec"]["backup"] = {"s3": S3}
+    world.resource["spec"] |= TARGET
     assert report()[0] == "Unknown", "the StatefulSet has the previous template"
     generation = world.objects["StatefulSet", NAME]["metadata"]["generation"]
     assert report(observedGeneration=generation, updateRevision="new", updatedReplicas=1)[0] == "Unknown"
@@ -81,7 +84,9 @@ def test_one_ready_pod_of_two_makes_the_condition_true_only_with_the_new_bucket(
 
 def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
     section = {"count": 2, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
-    config, secrets = start(world, tmp_path, snapShotClone=section, backup={"s3": S3, "metadata": {"keep": 7}})
+    config, secrets = start(
+        world, tmp_path, snapShotClone=section, **TARGET | {"backup": {"s3": S3, "metadata": {"keep": 7}}}
+    )
     assert (config.metadata.interval, config.metadata.keep) == (3600, 7)
     assert (config.store.location, config.bytes_per_second) == ("s3://b/p", 1 << 20)
     directories = (config.store.credentials, config.rest.users, config.etcd.tls.key.parent)
@@ -90,9 +95,7 @@ def test_settings_reach_the_pods(world: Any, tmp_path: Path) -> None:
 
 
 def test_keyring_is_mounted_only_into_the_service_and_the_mds(world: Any, tmp_path: Path) -> None:
-    config, _ = start(world, tmp_path, backup={"s3": S3})
-    assert config.encryption_keys is None
-    config, secrets = start(world, tmp_path, encryption={"secretName": "master-keys"})
+    config, secrets = start(world, tmp_path, **TARGET)
     assert (secrets[str(config.encryption_keys.parent)], config.encryption_keys.name) == ("master-keys", "keys.json")
     world.settle()
     mds = "StatefulSet", world.settings.mds_service
@@ -100,13 +103,19 @@ def test_keyring_is_mounted_only_into_the_service_and_the_mds(world: Any, tmp_pa
     volumes = {each["name"]: each for each in world.objects[mds]["spec"]["template"]["spec"]["volumes"]}
     assert volumes["keys"]["secret"]["optional"], "plain volumes must not depend on the Secret"
     assert str(config.encryption_keys) in world.objects["ConfigMap", mds[1]]["data"]["mds.yaml"]
-    assert not config.allow_plain_backups
-    config, _ = start(world, tmp_path, encryption={"secretName": "master-keys", "allowPlainBackups": True})
-    assert config.allow_plain_backups
+
+
+def test_backup_target_without_a_keyring_is_refused(world: Any, tmp_path: Path) -> None:
+    config, _ = start(world, tmp_path, **TARGET)
+    with pytest.raises(ValueError, match="`store` requires `encryption_keys`"):
+        SnapshotCloneConfig.model_validate(config.model_dump() | {"encryption_keys": None})
+    del world.resource["spec"]["encryption"]
+    parsed = parse_cluster(from_manifest(CurveCluster, world.resource), default_image="i")
+    assert list(parsed.problems) == [BACKUP_NEEDS_KEYRING]
 
 
 def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tmp_path: Path) -> None:
-    start(world, tmp_path, backup={"s3": S3})
+    start(world, tmp_path, **TARGET)
     world.objects["StatefulSet", NAME]["status"]["readyReplicas"] = 0
     world.step()
     status = world.status()
@@ -157,6 +166,6 @@ async def test_mds_is_asked_whether_a_stranded_pod_is_in_the_election(
 
 def test_cluster_without_volumes_runs_the_service_under_the_given_account(make_world: Any, tmp_path: Path) -> None:
     world = make_world({"nodes": ["n0", "n1", "n2"], "metaserver": {}})
-    config, _ = start(world, tmp_path, backup={"s3": S3}, snapShotClone={"serviceAccountName": "backups"})
+    config, _ = start(world, tmp_path, snapShotClone={"serviceAccountName": "backups"}, **TARGET)
     assert config.store.location == "s3://b/p"
     assert world.objects["StatefulSet", NAME]["spec"]["template"]["spec"]["serviceAccountName"] == "backups"

@@ -30,6 +30,8 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, TiB
 from tests.support.memory_bucket import MemoryBucket
 
 KEYRING = Keyring("k1", {"k1": b"1" * 32})
+FOREIGN_SEALER = Sealer(Keyring("foreign", {"foreign": b"f" * 32}))
+"""Seals with a key that `KEYRING` lacks."""
 
 
 class Volume:

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
 from curve_storage.snapshotclone.maintenance import collector
 from curve_storage.snapshotclone.state.tasks import ENDED
@@ -15,7 +14,7 @@ from curve_storage.snapshotclone.steps import backup_steps, packs
 from curve_storage.snapshotclone.store import repository
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
 from curve_storage.units import MiB
-from tests.unit.snapshotclone.rig import Service, Volume
+from tests.unit.snapshotclone.rig import FOREIGN_SEALER, Service, Volume
 
 PAGE = VOLUME_PAGE_BYTES // PIECE_BYTES
 
@@ -148,7 +147,7 @@ async def test_unreadable_index_keeps_the_data_of_its_volume_only(fault: str) ->
     if fault == "damaged":
         service.bucket.flip(f"index/{second.id}", 200)
     else:
-        service.repository.sealer = Sealer()
+        service.repository.sealer = FOREIGN_SEALER
     await service.collect(3)
     assert set(service.bucket.names("data-")) == kept
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import random
 import tracemalloc
 from typing import Any
 
@@ -15,6 +16,7 @@ from curve_storage.crypto import encryption, keyring
 from curve_storage.crypto.encryption import Cipher, Sealer, WrongKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import ConfigError, Corruption, NewerVersion
+from curve_storage.snapshotclone.replication import format as replication
 from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, Blob, Content, Index, Page, Piece
@@ -24,7 +26,7 @@ from tests.unit.snapshotclone.rig import KEYRING
 HEADER = format.BackupHeader(id=format.make_id(b"12345678", "cluster", 7, 1), name="a", size=GiB, labels={"c": "db"})
 PACK = format.LIST_PACK + bytes(16)
 PAGE = Page(Content.VOLUME, 0, 0, Piece(0, 9, bytes(32), (Blob(PACK, 0, 20),), b""), {})
-SEALERS = pytest.mark.parametrize("sealer", [Sealer(), Sealer(KEYRING)], ids=["plain", "encrypted"])
+SEALER = Sealer(KEYRING)
 
 
 def index_of(*pages: Page, **header: Any) -> Index:
@@ -35,8 +37,8 @@ def with_checksum(envelope: bytes) -> bytes:
     return envelope[:-32] + hashlib.sha256(envelope[:-32]).digest()
 
 
-@SEALERS
-def test_damage_or_truncation_at_any_byte_of_an_index_is_detected(sealer: Sealer) -> None:
+def test_damage_or_truncation_at_any_byte_of_an_index_is_detected() -> None:
+    sealer = SEALER
     data = format.encode_index(index_of(PAGE), sealer)
     assert format.decode_index(data, HEADER.id, sealer) == index_of(PAGE, key=sealer.active_key)
     for offset, byte in enumerate(data):
@@ -63,9 +65,9 @@ def test_index_is_encoded_in_sections_and_none_can_go_missing_or_be_exchanged(co
 def test_index_of_a_newer_release_is_not_reported_as_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as newer:
         newer.setattr(encryption, "VERSION", encryption.VERSION + 1)
-        data = format.encode_index(index_of(), Sealer())
+        data = format.encode_index(index_of(), SEALER)
     with pytest.raises(NewerVersion):
-        format.decode_header(data, HEADER.id, Sealer())
+        format.decode_header(data, HEADER.id, SEALER)
 
 
 def test_forger_who_repairs_the_checksum_fails_at_any_byte() -> None:
@@ -77,15 +79,11 @@ def test_forger_who_repairs_the_checksum_fails_at_any_byte() -> None:
             sealer.unseal(with_checksum(envelope[:offset] + bytes([byte ^ 1]) + envelope[offset + 1 :]), b"purpose")
 
 
-def test_missing_wrong_or_absent_key_is_named_and_is_not_corruption() -> None:
+def test_missing_or_wrong_key_is_named_and_is_not_corruption() -> None:
     encrypted = Sealer(KEYRING).seal(b"x", b"")
-    plain = Sealer().seal(b"x", b"")
-    for sealer in (Sealer(), Sealer(Keyring("k2", {"k2": bytes(32)})), Sealer(Keyring("k1", {"k1": bytes(32)}))):
+    for sealer in (Sealer(Keyring("k2", {"k2": bytes(32)})), Sealer(Keyring("k1", {"k1": bytes(32)}))):
         with pytest.raises(WrongKey, match="'k1'"):
             sealer.unseal(encrypted, b"")
-    with pytest.raises(WrongKey, match="allowPlainBackups"):
-        Sealer(KEYRING).unseal(plain, b"")
-    assert Sealer(KEYRING, allow_plain=True).unseal(plain, b"") == (b"x", "")
     assert Sealer(keyring.with_new_key(KEYRING, bytes(32))).unseal(encrypted, b"") == (b"x", "k1")
 
 
@@ -118,14 +116,14 @@ def test_keyring_keeps_old_keys_and_errors_quote_none() -> None:
 )
 def test_forged_description_counts_as_damaged(change: dict[str, Any]) -> None:
     body = format.compress(msgspec.msgpack.encode(msgspec.structs.asdict(HEADER) | change))
-    envelope = Sealer().seal(body, f"index/{HEADER.id}".encode())
+    envelope = SEALER.seal(body, f"index/{HEADER.id}".encode())
     with pytest.raises(Corruption, match=r"invalid|decoded"):
-        format.decode_header(len(envelope).to_bytes(4, "little") + envelope, HEADER.id, Sealer())
+        format.decode_header(len(envelope).to_bytes(4, "little") + envelope, HEADER.id, SEALER)
 
 
 def test_label_that_cannot_be_printed_does_not_make_a_backup_unreadable() -> None:
-    data = format.encode_index(index_of(volume_labels={"note": "a\nb"}), Sealer())
-    assert format.decode_header(data, HEADER.id, Sealer()).volume_labels == {"note": "a\ufffdb"}
+    data = format.encode_index(index_of(volume_labels={"note": "a\nb"}), SEALER)
+    assert format.decode_header(data, HEADER.id, SEALER).volume_labels == {"note": "a\ufffdb"}
 
 
 @pytest.mark.parametrize(
@@ -139,7 +137,7 @@ def test_label_that_cannot_be_printed_does_not_make_a_backup_unreadable() -> Non
 )
 def test_forged_list_of_pages_counts_as_damaged(pages: list[Page]) -> None:
     with pytest.raises(Corruption):
-        format.decode_index(format.encode_index(index_of(*pages), Sealer()), HEADER.id, Sealer())
+        format.decode_index(format.encode_index(index_of(*pages), SEALER), HEADER.id, SEALER)
 
 
 def test_page_cannot_place_a_piece_elsewhere_or_hide_one() -> None:
@@ -161,14 +159,13 @@ def test_page_cannot_place_a_piece_elsewhere_or_hide_one() -> None:
             decode(*pieces, key=key)
 
 
-@pytest.mark.parametrize("encrypts", [False, True])
-def test_blob_must_be_at_its_place_and_have_its_size_and_hash(encrypts: bool) -> None:
-    builder = format.PackBuilder(PACK, cipher := Cipher(bytes(32), encrypts=encrypts))
+def test_blob_must_be_at_its_place_and_have_its_size_and_hash() -> None:
+    builder = format.PackBuilder(PACK, cipher := Cipher(bytes(32)))
     first, second = (builder.add(format.compress(b"data")) for _ in range(2))
     piece = Piece(0, 4, hashlib.sha256(b"data").digest(), (first,), b"")
-    pack = bytes(builder.data)
+    pack = bytes(builder.finish().data)
     assert format.decode_blob(cipher, piece, first, pack[: first.length]) == b"data"
-    assert (b"data" in pack) != encrypts
+    assert b"data" not in pack
     for wrong, blob in ((piece, second), (replace(piece, size=3), first), (replace(piece, digest=bytes(32)), first)):
         with pytest.raises(Corruption):
             format.decode_blob(cipher, wrong, blob, pack[: first.length])
@@ -176,6 +173,31 @@ def test_blob_must_be_at_its_place_and_have_its_size_and_hash(encrypts: bool) ->
     for offset, byte in enumerate(pack):
         with pytest.raises(Corruption):
             format.check_pack(cipher, PACK, len(pack), pack[:offset] + bytes([byte ^ 1]) + pack[offset + 1 :])
+
+
+def test_pack_does_not_reveal_the_lengths_of_its_pieces() -> None:
+    def build(*lengths: int) -> bytes:
+        builder = format.PackBuilder(PACK, Cipher(bytes(32)))
+        for length in lengths:
+            builder.add(bytes(length))
+        return bytes(builder.finish().data)
+
+    packs = [build(80_000, 70_000, 60_000), build(60_100, 80_300, 70_200), build(209_000)]
+    assert len({len(pack) for pack in packs}) == 1
+    # A length field or padding in the clear would contain zeros.
+    assert all(bytes(3) not in pack and not pack.startswith(bytes(1), 3) for pack in packs)
+    assert len(build(16 * MiB)) == 16 * MiB + 64 * KiB
+
+
+def test_replicated_changes_are_padded() -> None:
+    def seal(length: int) -> bytes:
+        data = random.Random(0).randbytes(length).ljust(PIECE_BYTES, b"\0")
+        changes = replication.Changes(GiB, [replication.Extent(0, PIECE_BYTES, data)])
+        stored = replication.seal(changes, "path", SEALER)
+        assert replication.unseal(stored, "path", SEALER, replication.Changes) == changes
+        return stored
+
+    assert len(seal(100_000)) == len(seal(101_000))
 
 
 def test_rebuilt_cluster_that_repeats_ids_shares_no_objects_with_the_old_one() -> None:
@@ -196,10 +218,10 @@ def test_index_takes_the_documented_memory() -> None:
         uses = {format.DATA_PACK + (16 * key + step).to_bytes(16): 16 * MiB for step in range(17)}
         index.packs |= uses
         index.pages.append(replace(PAGE, key=key, uses=uses))
-    data = format.encode_index(index, Sealer())
+    data = format.encode_index(index, SEALER)
     tracemalloc.start()
     try:
-        index, used = format.decode_index(data, HEADER.id, Sealer()), tracemalloc.get_traced_memory()[0]
+        index, used = format.decode_index(data, HEADER.id, SEALER), tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
     assert used * TiB / size < 24 * MiB

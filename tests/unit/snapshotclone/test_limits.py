@@ -22,7 +22,7 @@ from curve_storage.snapshotclone.tasks import runner
 from curve_storage.snapshotclone.tasks.catalog import Catalog
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
 from tests.support.memory_bucket import MemoryBucket
-from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
+from tests.unit.snapshotclone.rig import FOREIGN_SEALER, KEYRING, Service, Volume
 
 # ---- The limit on the number of tasks
 
@@ -113,7 +113,7 @@ class RefusedBackup:
 
 @pytest_asyncio.fixture
 async def refused() -> RefusedBackup:
-    writer = Service(sealer=Sealer())
+    writer = Service(sealer=FOREIGN_SEALER)
     backup = await writer.back_up(Volume())
     reader = Service(writer.bucket, Sealer(KEYRING))
     refused = RefusedBackup(backup.id, writer, reader, Catalog(reader.context, TaskRunner(reader.context)))
@@ -125,17 +125,17 @@ async def test_refused_backup_is_not_downloaded_again(refused: RefusedBackup) ->
     requests = refused.reader.bucket.requests
     requests.clear()
     backup = await refused.catalog.find(refused.id)
-    assert "not encrypted" in backup.error.what
+    assert "not in the keyring" in backup.error.what
     assert requests["get"] == 0
 
 
-async def test_refusal_ends_when_the_service_allows_plain_backups(refused: RefusedBackup) -> None:
-    refused.reader.repository.sealer = Sealer(KEYRING, allow_plain=True)
+async def test_refusal_ends_when_the_keyring_gets_the_key(refused: RefusedBackup) -> None:
+    refused.reader.repository.sealer = FOREIGN_SEALER
     assert await refused.listed_state() == pb.STATE_DONE
 
 
-async def test_refusal_returns_when_the_service_no_longer_allows_plain_backups(refused: RefusedBackup) -> None:
-    refused.reader.repository.sealer = Sealer(KEYRING, allow_plain=True)
+async def test_refusal_returns_when_the_keyring_loses_the_key(refused: RefusedBackup) -> None:
+    refused.reader.repository.sealer = FOREIGN_SEALER
     await refused.listed_state()
     refused.reader.repository.sealer = Sealer(KEYRING)
     assert await refused.listed_state() == pb.STATE_FAILED

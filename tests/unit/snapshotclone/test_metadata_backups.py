@@ -22,7 +22,7 @@ from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSc
 from curve_storage.snapshotclone.store import metadata_store
 from curve_storage.snapshotclone.store.metadata_store import Manifest, MetadataStore
 from tests.support.memory_bucket import MemoryBucket
-from tests.unit.snapshotclone.rig import KEYRING, Service
+from tests.unit.snapshotclone.rig import FOREIGN_SEALER, KEYRING, Service
 
 HOUR = 3600
 NOW = 1_800_000_000.0
@@ -120,7 +120,9 @@ async def test_newest_backups_are_kept_and_restored_whatever_the_clock_says() ->
         await site.restore()
 
 
-@pytest.mark.parametrize("sealer", [Sealer(), Sealer(Keyring("k1", {"k1": b"2" * 32}))], ids=["plain", "other-key"])
+@pytest.mark.parametrize(
+    "sealer", [FOREIGN_SEALER, Sealer(Keyring("k1", {"k1": b"2" * 32}))], ids=["other-name", "same-name"]
+)
 async def test_forged_backups_are_not_restored_and_displace_none(sealer: Sealer) -> None:
     bucket = MemoryBucket()
     site = Site(bucket)
@@ -140,15 +142,16 @@ async def test_forged_backups_are_not_restored_and_displace_none(sealer: Sealer)
 
 async def test_backups_that_the_keyring_cannot_read_expire_and_never_count_as_newer() -> None:
     bucket = MemoryBucket()
-    plain = Site(bucket, sealer=Sealer())
+    foreign = Site(bucket, sealer=FOREIGN_SEALER)
     site = Site(bucket)
     for _ in range(5):
-        last_plain = await plain.back_up()
+        last_foreign = await foreign.back_up()
     await site.back_up()
-    assert last_plain.name in bucket.objects
-    assert await Site(bucket, sealer=Sealer(KEYRING, allow_plain=True)).restore() == site.snapshot
+    assert last_foreign.name in bucket.objects
+    both = Sealer(Keyring("k1", KEYRING.keys | FOREIGN_SEALER.keyring.keys))
+    assert await Site(bucket, sealer=both).restore() == site.snapshot
     await site.back_up()
-    assert not bucket.names(last_plain.name)
+    assert not bucket.names(last_foreign.name)
 
 
 @pytest.mark.parametrize("damage", ["flip", "delete", "exchange"])
@@ -168,8 +171,8 @@ async def test_damaged_part_is_named(damage: str) -> None:
 
 
 @pytest.mark.parametrize("created_ms", [2**62, -1])
-async def test_invalid_plain_manifest_affects_only_its_own_backup(created_ms: int) -> None:
-    site = Site(MemoryBucket(), sealer=Sealer())
+async def test_invalid_manifest_affects_only_its_own_backup(created_ms: int) -> None:
+    site = Site(MemoryBucket())
     await site.back_up()
     with pytest.raises(Corruption, match="not a valid manifest"):
         await site.store.upload(io.BytesIO(b"forged"), site.sealer, "own", 9, created_ms)
@@ -224,9 +227,9 @@ async def test_lasting_failure_is_reported_until_a_backup_succeeds(monkeypatch: 
 
 
 @pytest.mark.parametrize("left", [0, 1])
-async def test_plain_manifest_that_uses_up_the_serial_numbers_is_named_and_can_be_deleted(left: int) -> None:
+async def test_manifest_that_uses_up_the_serial_numbers_is_named_and_can_be_deleted(left: int) -> None:
     bucket = MemoryBucket()
-    site = Site(bucket, sealer=Sealer())
+    site = Site(bucket)
     await site.back_up()
     await site.store.upload(io.BytesIO(b"forged"), site.sealer, "own", 10**18 - 1 - left, 0)
     for _ in range(left):

@@ -41,7 +41,8 @@ async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read()
     volume.write(3 * PIECE_BYTES + 8 * KiB, os.urandom(8 * KiB))
     volume.read_bytes, size = 0, service.bucket.size()
     second = await service.back_up(volume)
-    assert service.bucket.size() - size < PIECE_BYTES + 8 * KiB and volume.read_bytes == 8 * PIECE_BYTES
+    padding = PIECE_BYTES // 16
+    assert service.bucket.size() - size < PIECE_BYTES + padding + 8 * KiB and volume.read_bytes == 8 * PIECE_BYTES
     assert (second.uploaded_bytes // PIECE_BYTES, second.stored_bytes // PIECE_BYTES) == (1, 10)
     assert await service.restores_to(first, before) and await service.restores_to(second, volume.pieces())
 
@@ -85,16 +86,16 @@ async def test_adjacent_pieces_are_read_with_one_request() -> None:
 
 
 @pytest.mark.parametrize("data", [os.urandom(BLOCK_SIZE), b"x" * BLOCK_SIZE], ids=["random", "compressible"])
-async def test_encryption_hides_everything_and_takes_no_space(data: bytes) -> None:
+async def test_encryption_hides_everything_and_follows_compression(data: bytes) -> None:
     volume = Volume()
-    services = [Service(sealer=Sealer()), Service()]
+    service = Service()
     for number in range(30):
         volume.write(number * (PIECE_BYTES + BLOCK_SIZE), data)
-    stored = [(await service.back_up(volume)).stored_bytes for service in services]
-    plain, encrypted = (b"".join(service.bucket.objects.values()) for service in services)
-    assert stored[0] == stored[1] and len(encrypted) <= 1.01 * len(plain)
+    stored = (await service.back_up(volume)).stored_bytes
+    assert stored < 30 * (len(format.compress(data)) + 100)
+    encrypted = b"".join(service.bucket.objects.values())
     frame = format.compress(volume.pieces()[0])[:32]
-    assert frame in plain and frame not in encrypted and frame[:4] not in encrypted
+    assert frame not in encrypted and frame[:4] not in encrypted
 
 
 async def test_rotation_uploads_nothing_and_frees_the_old_key() -> None:
@@ -112,18 +113,8 @@ async def test_rotation_uploads_nothing_and_frees_the_old_key() -> None:
     assert not service.bucket.names("damaged")
 
 
-async def test_encrypted_backup_shares_nothing_with_a_plain_one() -> None:
-    service = Service(sealer=Sealer())
-    volume = Volume()
-    volume.fill(0)
-    await service.back_up(volume)
-    service.repository.sealer = Sealer(KEYRING, allow_plain=True)
-    second = await service.back_up(volume)
-    assert second.uploaded_bytes == second.stored_bytes > 0
-
-
-async def test_forged_plain_backup_does_not_poison_the_next_one() -> None:
-    service = Service(sealer=Sealer())
+async def test_forged_backup_does_not_poison_the_next_one() -> None:
+    service = Service()
     volume = Volume()
     volume.fill(0)
     index = await service.repository.read_index((await service.back_up(volume)).id)
@@ -136,7 +127,7 @@ async def test_forged_plain_backup_does_not_poison_the_next_one() -> None:
 
     pieces = [forge((await service.repository.read_page(index, page))[0], b"!" * PIECE_BYTES)]
     page = replace(page, listing=forge(page.listing, format.encode_pieces(pieces)), uses=format.uses_of(pieces))
-    await service.repository.write_pack(format.series_of(index.header.id), pack, builder.data)
+    await service.repository.write_pack(format.series_of(index.header.id), pack, builder.finish().data)
     await service.repository.write_index(
         Index(index.header, index.keys, {pack: len(builder.data)}, [page]), service.sealer
     )

@@ -14,6 +14,7 @@ from curve_storage.model.volume_properties import DEFAULT
 from curve_storage.snapshotclone.replication import format as replication
 from curve_storage.snapshotclone.store import format as backups
 from tests.support.volume_properties import without_defaults
+from tests.unit.snapshotclone.rig import KEYRING
 
 # What a reader does with stored properties that this version would not write.
 stored_properties = pytest.mark.parametrize(
@@ -70,9 +71,9 @@ def test_backup_is_refused(properties: dict[str, object], refusal: type[CurveErr
     header = replace(
         backups.BackupHeader(id="id", name="backup"), properties=msgspec.Raw(msgspec.msgpack.encode(properties))
     )
-    stored = backups.encode_index(backups.Index(header), Sealer())
+    stored = backups.encode_index(backups.Index(header), Sealer(KEYRING))
     with pytest.raises(refusal):
-        backups.decode_header(stored, header.id, Sealer())
+        backups.decode_header(stored, header.id, Sealer(KEYRING))
 
 
 @stored_properties
@@ -91,6 +92,6 @@ def test_offer_of_a_replication_is_refused(properties: dict[str, object], refusa
     )
     point = replication.PointId(1, site, "0" * 8)
     offer = replication.Offer(point=point, base=None, volumes=(replace(volume, properties=properties),))
-    stored = replication.seal(replication.State(id=site, role="primary", term=1, offer=offer), "state", Sealer())
+    stored = replication.seal(replication.State(id=site, role="primary", term=1, offer=offer), "state", Sealer(KEYRING))
     with pytest.raises(refusal):
-        replication.unseal(stored, "state", Sealer(), replication.State)
+        replication.unseal(stored, "state", Sealer(KEYRING), replication.State)

@@ -40,7 +40,7 @@ def _count_column(name: str) -> Column:
 
 
 COLUMNS = (
-    Column("KEY", lambda r: r["key"] or "(not encrypted)"),
+    Column("KEY", lambda r: r["key"]),
     Column("STATE", lambda r: r["state"]),
     *map(_count_column, _COUNTS),
 )
@@ -95,8 +95,6 @@ async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]
 
 def _state(row: dict[str, Any], *, is_certain: bool) -> str:
     """Return the STATE column of a key. `is_certain` says whether all uses of keys could be counted."""
-    if not row["key"]:
-        return ""
     if row["missing"]:
         return "missing"
     if row["active"]:

@@ -119,7 +119,11 @@ def up(
     ] = None,
     encryption_keys: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Keyring for encryption at rest; see `curve key generate`."),
+        typer.Option(
+            metavar="FILE",
+            help="Keyring for encryption at rest; see `curve key generate`. With --backups, the default is "
+            "NAME-keys.json beside that directory or, for S3, beside the playground's. It is created if it is missing.",
+        ),
     ] = None,
     tls: Annotated[
         TlsMode | None,

@@ -38,8 +38,7 @@ class Series:
         running: The tasks of the backups that this cluster is making, by ID.
         created_ms: When each complete and readable backup was taken, by its ID.
         clusters: The IDs of the clusters that have made the backups.
-        merged_indexes: The packs and keys of those backups: one index for the encrypted ones (True), and one for the
-            plain ones (False).
+        merged: An index with the packs and keys of all those backups, or None if there are none.
         unreadable: The error of an index that could not be read, if there is one.
     """
 
@@ -48,7 +47,7 @@ class Series:
     running: dict[str, Task]
     created_ms: dict[str, int] = field(default_factory=dict)
     clusters: set[str] = field(default_factory=set)
-    merged_indexes: dict[bool, Index] = field(default_factory=dict)
+    merged: Index | None = None
     unreadable: CurveError | None = None
 
     def add(self, index: Index) -> None:
@@ -56,11 +55,9 @@ class Series:
         header = index.header
         self.created_ms[header.id] = header.created_ms
         self.clusters.add(header.cluster_id)
-        # To verify a pack, one needs its key and whether it is encrypted, which an index states for all its packs.
-        is_encrypted = bool(header.key)
-        merged = self.merged_indexes.setdefault(is_encrypted, Index(BackupHeader(id=header.id, key=header.key)))
-        merged.keys |= index.keys
-        merged.packs |= index.packs
+        self.merged = self.merged or Index(BackupHeader(id=header.id))
+        self.merged.keys |= index.keys
+        self.merged.packs |= index.packs
 
     @property
     def is_usage_known(self) -> bool:
@@ -73,8 +70,8 @@ class Series:
         """Return the names of the objects that no backup uses, except for those in `keep`."""
         # A complete backup keeps its checkpoint, by which `read_series` finds it even if a listing omits its index.
         used = {*map(checkpoint_name, self.created_ms), *keep}
-        for index in self.merged_indexes.values():
-            used |= {pack_name(pack) async for pack in cooperatively(index.packs)}
+        if self.merged is not None:
+            used |= {pack_name(pack) async for pack in cooperatively(self.merged.packs)}
         for backup_id in self.running:
             used |= {name async for name in cooperatively(self.objects) if is_written_by(name, backup_id)}
         # An object named DAMAGED plus a pack's name records that the pack is damaged. It stays while that pack is used.

@@ -36,10 +36,7 @@ class Arc(NamedTuple):
 
 async def verify_series(context: TermContext, series: Series, due: Arc) -> None:
     """Read the packs that are due or seem to be damaged, and store the verdict on the backups of the series."""
-    damaged_packs: set[bytes] = set()
-    # One merged index has the packs of all encrypted backups, and another those of all plain ones.
-    for index in series.merged_indexes.values():
-        damaged_packs |= await _find_damaged_packs(context, series, index, due)
+    damaged_packs = await _find_damaged_packs(context, series, series.merged, due) if series.merged else set()
     damaged_backups = await _find_backups_using(context, series, damaged_packs) if damaged_packs else []
     now_ms = int(context.clock.wall() * 1000)
     await context.verifications.record_pass(series.id, now_ms, series.created_ms, damaged_backups)

@@ -4,8 +4,8 @@ Each site writes one `State`, which lists its recovery points (snapshots of all 
 point, it uploads the changed blocks as `Changes` objects, and then announces them with an `Offer` in its state.
 The module `decide` describes the protocol. A `PointId` is the same at both sites, and sorts by its rising `number`.
 
-To *seal* an object is to add a checksum or, with a keyring, to encrypt and authenticate it. Whoever can write to the
-store can forge a plain object, so every field that is read from there has limits.
+To *seal* an object is to encrypt and authenticate it. The other site may be faulty or compromised, so every field that
+is read from the store has limits.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption
 from curve_storage.model.standby_content import PointId
 from curve_storage.model.volume_properties import VolumeProperties
-from curve_storage.snapshotclone.store.format import compress, decode, decompress
+from curve_storage.snapshotclone.store.format import compress, decode, decompress, pad
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 T = TypeVar("T")
@@ -187,7 +187,7 @@ def changes_name(offer: str, uid: str, start: int) -> str:
 
 def seal(value: State | Changes, path: str, sealer: Sealer) -> bytes:
     """Encode, compress and seal a site's state or a volume's changes as an object that is valid only at `path`."""
-    return sealer.seal(compress(msgspec.msgpack.encode(value)), f"replication/{path}".encode())
+    return sealer.seal(pad(compress(msgspec.msgpack.encode(value))), f"replication/{path}".encode())
 
 
 def unseal(stored: bytes, path: str, sealer: Sealer, kind: type[T]) -> T:
@@ -195,9 +195,5 @@ def unseal(stored: bytes, path: str, sealer: Sealer, kind: type[T]) -> T:
 
     Raises Corruption, NewerVersion or WrongKey.
     """
-    message, key = Sealer(sealer.keyring, allow_plain=True).unseal(stored, f"replication/{path}".encode())
-    # The service's option to accept plain objects exists so that a person can restore an unencrypted backup. It is
-    # ignored here, because it would let anybody with access to the store write to standby volumes.
-    if sealer.keyring and not key:
-        raise Corruption("the object is not encrypted, so it may be forged", todo="Give both sites the same keyring")
+    message, _ = sealer.unseal(stored, f"replication/{path}".encode())
     return decode(decompress(message, MAX_OBJECT_BYTES), kind)

@@ -36,7 +36,6 @@ from curve_storage.snapshotclone.replication import format, labels, records, req
 from curve_storage.snapshotclone.replication.bucket import Bucket, SharedStore
 from curve_storage.snapshotclone.replication.records import Member, Record, Settings
 from curve_storage.snapshotclone.replication.runner import Runner
-from curve_storage.snapshotclone.replication.transfer import check_keyring
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
 from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
@@ -197,8 +196,6 @@ class ReplicationManager:
                     where=request.name,
                     todo="Correct the list of volumes",
                 )
-            if volume.encrypted:
-                check_keyring(self._context, volume.path)
             holder = holder_messages.decode(volume.holder)
             # The volume is a standby copy of another replication, so this call raises.
             if isinstance(holder, ReplicationHolder) and holder.name != request.name:

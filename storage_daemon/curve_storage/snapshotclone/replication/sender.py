@@ -21,7 +21,7 @@ from curve_storage.proto.snapshots_pb2 import Snapshot
 from curve_storage.snapshotclone.replication import blocks, format
 from curve_storage.snapshotclone.replication.actions import Send
 from curve_storage.snapshotclone.replication.format import Changes, Offer, OfferedVolume
-from curve_storage.snapshotclone.replication.transfer import Transfer, check_keyring
+from curve_storage.snapshotclone.replication.transfer import Transfer
 from curve_storage.snapshotclone.replication.volumes import Point
 
 
@@ -95,8 +95,6 @@ class Sender(Transfer):
 
     async def _send_volume(self, upload: _VolumeUpload, *, key: str) -> OfferedVolume:
         snapshot = upload.snapshot
-        if snapshot.encrypted:
-            check_keyring(self._local.context, snapshot.volume_path)
         # The volume may have left the replication since the point was taken.
         member = self._local.record.active.get(upload.uid)
         is_full = not upload.base_sn

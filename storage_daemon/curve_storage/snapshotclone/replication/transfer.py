@@ -4,21 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from curve_storage.errors import FailedPrecondition
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
-from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.steps.slots import TransferState
-
-
-def check_keyring(context: TermContext, path: str) -> None:
-    """Raise FailedPrecondition if the encrypted volume at `path` would reach the store as plaintext."""
-    if not context.repository.sealer.active_key:
-        raise FailedPrecondition(
-            "cannot replicate an encrypted volume: the snapshotclone service has no keyring to encrypt its changes",
-            where=path,
-            todo="Set `encryption_keys` in the service's configuration at both sites, and restart it",
-        )
 
 
 class Transfer:

@@ -16,13 +16,13 @@ from contextlib import AsyncExitStack, suppress
 
 from msgspec.structs import replace
 
-from curve_storage.errors import Aborted, Corruption, CurveError, FailedPrecondition, NotFound, PermissionDenied
+from curve_storage.errors import Aborted, Corruption, CurveError, NotFound, PermissionDenied
 from curve_storage.snapshotclone.steps.packs import choose_packs_to_retire
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Index
-from curve_storage.snapshotclone.store.repository import UNREADABLE, Repository
+from curve_storage.snapshotclone.store.repository import UNREADABLE
 from curve_storage.units import MiB
 
 SAMPLE_BYTES = 16 * MiB
@@ -35,16 +35,6 @@ Source = Callable[[TaskRun, Uploader], Awaitable[None]]
 """Adds the whole content of a task's snapshot to an uploader."""
 TakeTurn = Callable[[], Awaitable[None]]
 """Frees the backup's upload slot if it has one, and waits for another, so that waiting backups get their turn."""
-
-
-def check_encrypted(source: BackupHeader, repository: Repository) -> None:
-    """Raise FailedPrecondition if a backup would store the contents of an encrypted source as plaintext."""
-    if source.source_encrypted and not repository.sealer.active_key:
-        raise FailedPrecondition(
-            "cannot back up encrypted data: the snapshotclone service has no keyring, so it cannot encrypt the backup",
-            where=source.volume_path,
-            todo="Set `encryption_keys` in the service's configuration, and restart it",
-        )
 
 
 # ---- Uploading
@@ -161,7 +151,6 @@ def _count_lost_upload(run: TaskRun) -> CurveError:
 async def _create_uploader(run: TaskRun, take_turn: TakeTurn) -> Uploader:
     """Return an uploader that continues from the task's checkpoint and shares the intact packs of its parent."""
     repository = run.context.repository
-    check_encrypted(run.task.source, repository)
     header = replace(run.task.source, key=repository.sealer.active_key)
     checkpoint = await _resume_checkpoint(run, header)
 
@@ -177,15 +166,10 @@ async def _create_uploader(run: TaskRun, take_turn: TakeTurn) -> Uploader:
     return Uploader(run, parent, checkpoint, unusable, take_turn)
 
 
-def _can_share_packs(one: BackupHeader, other: BackupHeader) -> bool:
-    """Return whether both backups are encrypted or both are plain. Their keys may differ."""
-    return bool(one.key) == bool(other.key)
-
-
 async def _resume_checkpoint(run: TaskRun, header: BackupHeader) -> Index:
     """Return what earlier attempts have uploaded. If none of it is usable, store and return an empty checkpoint."""
     checkpoint = await run.context.repository.read_checkpoint(run.task.id)
-    if checkpoint is not None and _can_share_packs(checkpoint.header, header):
+    if checkpoint is not None:
         # The active key may have changed since.
         checkpoint.header = header
         return checkpoint
@@ -203,15 +187,10 @@ async def _read_parent(run: TaskRun, own: BackupHeader) -> Index | None:
     candidates: list[BackupHeader] = []
     for sibling_id in sorted(sibling_ids):
         with suppress(NotFound, *UNREADABLE):
-            sibling = await repository.read_header(sibling_id)
-            if _can_share_packs(sibling, own):
-                candidates.append(sibling)
+            candidates.append(await repository.read_header(sibling_id))
     for candidate in sorted(candidates, key=lambda each: _distance(own, each)):
         with suppress(NotFound, *UNREADABLE):
-            index = await repository.read_index(candidate.id)
-            # The candidate's description may have come from a cache, so the check is repeated.
-            if _can_share_packs(index.header, own):
-                return index
+            return await repository.read_index(candidate.id)
     return None
 
 

@@ -110,15 +110,14 @@ class TermContext:
             Unavailable: The MDS has not accepted the active key, which may have leaked or may be discarded.
         """
         sealer = self.repository.sealer
-        if name := sealer.active_key:
-            uses = await self.mds.admin.ListKeys(mds_pb2.Empty())
-            fingerprint = KeyWrapper(sealer.keyring).fingerprint(name)
-            if uses.HasField("accepted_key") and uses.accepted_key != fingerprint:
-                raise Unavailable(
-                    f"cannot encrypt the backup: the MDS does not accept the service's active key {name!r}",
-                    todo="After a rotation, wait a minute. Otherwise, correct the keyring as `curve status` says, and "
-                    "give the MDS and the snapshotclone service the same one",
-                )
+        name = sealer.active_key
+        uses = await self.mds.admin.ListKeys(mds_pb2.Empty())
+        if uses.HasField("accepted_key") and uses.accepted_key != KeyWrapper(sealer.keyring).fingerprint(name):
+            raise Unavailable(
+                f"cannot encrypt the backup: the MDS does not accept the service's active key {name!r}",
+                todo="After a rotation, wait a minute. Otherwise, correct the keyring as `curve status` says, and "
+                "give the MDS and the snapshotclone service the same one",
+            )
         return sealer
 
     async def write_checkpoint(self, index: Index) -> None:

@@ -69,7 +69,7 @@ class PackWriter:
                 builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
             blobs.append(builder.add(compressed))
             if len(builder.data) >= full_size:
-                self._unsent.append(self._open.pop((kind, copy)))
+                self._unsent.append(self._open.pop((kind, copy)).finish())
         return tuple(blobs)
 
     async def send_full(self) -> None:
@@ -86,7 +86,7 @@ class PackWriter:
 
     async def send_all(self) -> None:
         """Upload all packs, even those that are not full."""
-        self._unsent += self._open.values()
+        self._unsent += [builder.finish() for builder in self._open.values()]
         self._open = {}
         await self.send_full()
 

@@ -84,8 +84,7 @@ class Uploader:
         # Each attempt also has its own key. The index needs those of earlier attempts too, to share their packs.
         keys = parent.keys | checkpoint.keys | {attempt: secrets.token_bytes(KEY_BYTES)}
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
-        is_encrypted = bool(checkpoint.header.key)
-        self._packs = PackWriter(run, attempt, Cipher(keys[attempt], encrypts=is_encrypted), self._index.packs)
+        self._packs = PackWriter(run, attempt, Cipher(keys[attempt]), self._index.packs)
         self._earlier = EarlierPages(run, self._index, parent, checkpoint, unusable)
         self._new = NewPieces(self._packs)
         self._current: _PageInProgress | None = None

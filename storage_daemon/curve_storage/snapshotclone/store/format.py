@@ -13,7 +13,7 @@ refers to the existing blobs of the others.
 - A *series* is the set of backups of one volume. Only they share packs.
 - An *attempt* is one try to upload a backup. It has a key of its own for the packs that it writes.
 - A *checkpoint* is the index of an unfinished backup, from which a later attempt continues.
-- To *seal* data is to encrypt and authenticate it or, in a *plain* backup, only to add a checksum.
+- To *seal* data is to encrypt and authenticate it.
 
 The comments above the sections on IDs and on indexes show their layout.
 """
@@ -35,7 +35,7 @@ import zstandard
 from msgspec import Meta
 from msgspec.structs import replace
 
-from curve_storage.crypto.encryption import CHECKSUM_BYTES, Cipher, Sealer
+from curve_storage.crypto.encryption import CHECKSUM_BYTES, TAG_BYTES, Cipher, Sealer
 from curve_storage.crypto.keyring import KEY_BYTES
 from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import Number
@@ -57,6 +57,7 @@ MAX_INDEX_BYTES: Final = GiB
 RECORDS_PER_SECTION: Final = 512
 """An index is encoded in sections of this many records, because msgspec blocks all threads while it handles one."""
 _MAX_SECTION_BYTES: Final = 128 * MiB
+_MAX_PADDING_BYTES: Final = 64 * KiB
 _MAX_CREATED_MS: Final = 253_000_000_000_000
 """A time in the year 9987. Python cannot represent dates after 9999."""
 _LENGTH: Final = struct.Struct("<I")
@@ -75,7 +76,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a backup. The fields are those of `Backup` in backups.proto.
 
     `sn` is the number of the snapshot that was backed up. `filesystem` is empty unless the source is a quota directory.
-    `key` names the keyring's key that seals the index, and is empty for a plain backup.
+    `key` names the keyring's key that seals the index.
     """
 
     id: str
@@ -176,7 +177,7 @@ class Index:
     pages: list[Page] = field(default_factory=list)
 
     def cipher(self, pack: bytes) -> Cipher:
-        return Cipher(self.keys[attempt_of(pack)], encrypts=bool(self.header.key))
+        return Cipher(self.keys[attempt_of(pack)])
 
     def used_bytes(self) -> Counter[bytes]:
         """Return how many bytes the backup uses in each pack, which is an object that holds many pieces of data.
@@ -268,6 +269,11 @@ def attempt_of(pack: bytes) -> bytes:
 
 
 # ---- Packs
+#
+#     blob | blob | ... | padding | tag
+#
+# The compressed lengths of a file's pieces would identify the file, so only the encrypted pages say where a blob ends.
+# Without the key, the padding looks like another blob. The tag lets the pack be verified without reading any page.
 
 
 class PackBuilder:
@@ -280,10 +286,22 @@ class PackBuilder:
 
     def add(self, compressed: bytes) -> Blob:
         offset = len(self.data)
-        sealed = self._cipher.seal(_nonce(self.id, offset), compressed)
-        self.data += _LENGTH.pack(len(sealed))
-        self.data += sealed
+        self.data += self._cipher.seal(_nonce(self.id, offset), compressed)
         return Blob(self.id, offset, len(self.data) - offset)
+
+    def finish(self) -> PackBuilder:
+        """Append the padding and the tag, after which nothing may be added, and return the pack."""
+        length = _padding_for(len(self.data) + TAG_BYTES)
+        self.data += self._cipher.seal(_nonce(self.id, len(self.data)), bytes(length))[:length]
+        with memoryview(self.data) as body:
+            tag = self._cipher.seal(_nonce(self.id, len(body)), b"", body)
+        self.data += tag
+        return self
+
+
+def _padding_for(length: int) -> int:
+    """Return how many bytes round a length up to its five leading bits, or else to a multiple of _MAX_PADDING_BYTES."""
+    return -length % min(_MAX_PADDING_BYTES, 1 << max(0, length.bit_length() - 5))
 
 
 def _nonce(pack: bytes, offset: int) -> bytes:
@@ -295,41 +313,35 @@ def compress(data: bytes) -> bytes:
     return zstandard.ZstdCompressor(level=1).compress(data)
 
 
+def pad(compressed: bytes) -> bytes:
+    """Append zeros to a Zstandard frame, to hide its exact length once it is encrypted. `decompress` ignores them."""
+    return compressed + bytes(_padding_for(len(compressed)))
+
+
 def decompress(compressed: bytes, limit: int) -> bytes:
     """Return the content of a Zstandard frame. Raise Corruption if it is invalid or exceeds `limit` bytes."""
     try:
         if not 0 <= zstandard.frame_content_size(compressed) <= limit:
             raise Corruption("the decompressed data is larger than its limit")
-        return zstandard.ZstdDecompressor().decompress(compressed)
+        return zstandard.ZstdDecompressor().decompress(compressed, allow_extra_data=True)
     except zstandard.ZstdError as error:
         raise Corruption(f"the stored data cannot be decompressed ({error})") from error
 
 
-def _unseal_blob(cipher: Cipher, pack: bytes, offset: int, stored: bytes) -> bytes:
-    """Return the compressed content of a blob, which is stored as a length and that many sealed bytes."""
-    sealed = stored[_LENGTH.size :]
-    if stored[: _LENGTH.size] != _LENGTH.pack(len(sealed)):
-        raise Corruption("the stored data is truncated or damaged")
-    return cipher.unseal(_nonce(pack, offset), sealed)
-
-
 def decode_blob(cipher: Cipher, piece: Piece, blob: Blob, stored: bytes) -> bytes:
     """Decrypt, decompress and verify a stored copy of a piece of backup data. Raise Corruption if it is damaged."""
-    data = decompress(_unseal_blob(cipher, blob.pack, blob.offset, stored), piece.size)
+    data = decompress(cipher.unseal(_nonce(blob.pack, blob.offset), stored), piece.size)
     if len(data) != piece.size or hashlib.sha256(data).digest() != piece.digest:
         raise Corruption("the stored content does not match its hash")
     return data
 
 
 def check_pack(cipher: Cipher, pack: bytes, length: int, data: bytes) -> None:
-    """Verify the length of a pack (an object with backup data), and authenticate each piece in it. Raise Corruption."""
+    """Verify the length of a pack (an object with backup data), and authenticate all of it. Raise Corruption."""
     if len(data) != length:
         raise Corruption(f"the object has {len(data)} bytes instead of {length}")
-    offset = 0
-    while offset < length:
-        end = offset + _LENGTH.size + int.from_bytes(data[offset : offset + _LENGTH.size], "little")
-        _unseal_blob(cipher, pack, offset, data[offset:end])
-        offset = end
+    body = memoryview(data)[:-TAG_BYTES]
+    cipher.unseal(_nonce(pack, len(body)), data[-TAG_BYTES:], body)
 
 
 # ---- Pages

@@ -6,9 +6,8 @@ backups of a cluster, so that no clock decides which one is restored or deleted.
 A manifest is called `TAG-SERIAL-RANDOM`, where the tag is a hash of the cluster's ID. The names of its parts add a dot
 and a number.
 
-To *seal* an object is to add a checksum or, with a keyring, to encrypt and authenticate it. The etcd snapshot contains
-the *data keys* of encrypted volumes and file systems, which are themselves encrypted with *master keys* from the
-keyring. A restore therefore needs those too.
+To *seal* an object is to encrypt and authenticate it. The etcd snapshot contains the *data keys* of encrypted volumes
+and file systems, which are themselves encrypted with *master keys* from the keyring. A restore needs those too.
 """
 
 from __future__ import annotations
@@ -137,7 +136,7 @@ class MetadataStore:
             raise Corruption(
                 "cannot number the next metadata backup: a forged backup has used up the serial numbers",
                 where=f"{self.where}/{newest.name}",
-                todo="Delete the objects there whose names have a number of 18 digits, and encrypt the backups",
+                todo="Delete the objects there whose names have a number of 18 digits, and rotate the key",
             )
         return serial
 

@@ -17,7 +17,7 @@ A *series* is the set of backups of one volume. A backup's ID is a UUID that con
 the ID of its series. The names of its checkpoint and of its packs begin with the uploader part, after their kind. Data
 is stored once, in `pack-` objects. Pages and the metadata of files are stored twice, in `list-` objects.
 
-A `Sealer` encrypts and authenticates an object with the keyring or, without one, adds a checksum.
+A `Sealer` encrypts and authenticates an object with the keyring.
 """
 
 from __future__ import annotations
@@ -101,10 +101,10 @@ class Repository:
             indexes that are intact but need another key or a newer version. A new `sealer` makes them be read again.
     """
 
-    def __init__(self, store: DirectoryListingStore, timeout: float, sealer: Sealer | None = None) -> None:
+    def __init__(self, store: DirectoryListingStore, timeout: float, sealer: Sealer) -> None:
         self._store = store
         self._timeout = timeout
-        self._sealer = sealer or Sealer()
+        self._sealer = sealer
         self._prepared = False
         self.known = KnownBackups()
         self._listing = IndexListing(self.known, lambda: self._list("index"), self.has_index)

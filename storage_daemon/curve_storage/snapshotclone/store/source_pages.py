@@ -65,9 +65,5 @@ def lookup_in(hint: bytes) -> bytes:
 
 
 def make_hint(identity: bytes, digest: bytes) -> bytes:
-    """Return the hint which says that the source with this identity has the content with this digest.
-
-    The identity of a chunk or an object contains random numbers that never leave the cluster. Whoever changes an
-    unencrypted backup therefore cannot forge a hint that makes later backups adopt other content.
-    """
+    """Return the hint which says that the source with this identity has the content with this digest."""
     return lookup_of(identity) + hashlib.sha256(b"proof" + identity + digest).digest()[:_PROOF_BYTES]

@@ -37,7 +37,6 @@ from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.state.tasks import DELETE_SNAPSHOT, TargetVolume, Task, TaskError
 from curve_storage.snapshotclone.steps import directory_steps
-from curve_storage.snapshotclone.steps.backup_steps import check_encrypted
 from curve_storage.snapshotclone.steps.context import TermContext, no_store_error
 from curve_storage.snapshotclone.steps.volume_steps import get_restore_time
 from curve_storage.snapshotclone.store import format
@@ -106,7 +105,7 @@ class Manager:
         unreadable = sum(not each.name for each in listed) + len(manifests) - len(readable)
         uses = [
             pb.KeyUse(key=key, active=key == sealer.active_key, backups=backups[key], metadata_backups=metadata[key])
-            for key in sorted({*backups, *metadata, *(sealer.keyring.keys if sealer.keyring else ())})
+            for key in sorted({*backups, *metadata, *sealer.keyring.keys})
         ]
         return pb.ListKeysReply(keys=uses, unreadable=unreadable)
 
@@ -130,7 +129,6 @@ class Manager:
             )
         else:
             source, created_ms = await sources.describe_volume(self.context, request.volume, request.sn)
-        check_encrypted(source, self.context.repository)
         backup_id = _new_backup_id(name, source.cluster_id, request.directory or source.volume_id, created_ms)
         # A series is the set of backups of one volume or directory. Names are unique within it.
         series = format.series_of(backup_id)

@@ -17,7 +17,7 @@ spec:
       tolerations: [{key: backups, operator: Exists}]
       nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: []}
       priorityClassName: backups-class
-  encryption: {secretName: master-keys, allowPlainBackups: true}
+  encryption: {secretName: master-keys}
   backup:
     metadata: {intervalSeconds: 600, keep: 9}
     s3: {bucket: backups, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
