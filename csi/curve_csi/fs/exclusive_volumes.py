@@ -33,6 +33,7 @@ from curve_storage.fs.protocol.requests.exclusive_access import XATTR, Exclusive
 from curve_storage.system import mountinfo
 from curve_storage.system.mountinfo import Mount
 from curve_storage.telemetry import logs
+from curve_storage.telemetry.claims import IN_USE_ON_NODE
 from curve_storage.untrusted import printable, shell_word
 
 _MARKER_PREFIX = "exclusive-"
@@ -136,7 +137,7 @@ class ExclusiveVolumes:
 
 def _in_use_error(volume: VolumeId, holder: ExclusiveHolder, this_node: str) -> FailedPrecondition:
     node = printable(os.fsdecode(holder.node))
-    cause = f"cannot mount the volume for writing: its access mode allows one node, and it is in use on node {node}"
+    cause = f"cannot mount the volume for writing: {IN_USE_ON_NODE} {node}"
     mount_id = f"{holder.mount:016x}"
     fence_now = (
         "To fence that mount now, which discards the unsynced writes of all its pods, run: "
@@ -147,7 +148,10 @@ def _in_use_error(volume: VolumeId, holder: ExclusiveHolder, this_node: str) -> 
         todo = f"Wait, which can take a minute after a reboot, and delete the pods with a dead mount. {fence_now}"
     elif not holder.alive:
         cause += ", which does not respond"
-        todo = f"Wait until that node returns or is fenced. {fence_now}"
+        todo = f"If that node has failed, delete its pods with this PVC with --force, and Curve fences it. {fence_now}"
     else:
-        todo = "Wait until its pods on that node have ended. Give a Deployment the strategy Recreate"
+        todo = (
+            "Wait until its pods on that node have ended. "
+            "If a rolling update keeps such a pod, give the Deployment the strategy Recreate"
+        )
     return FailedPrecondition(cause, where=str(volume), todo=todo)

@@ -6,7 +6,8 @@
 - `dead_mounts` recreates pods whose mounts were fenced.
 - `broken_volumes` recreates pods whose file system has become read-only or has shut down.
 - `orphaned_attachments` releases volumes whose VolumeAttachment was removed by force.
-- `database_events` reports the databases that two nodes try to open at the same time.
+- `refusals` reports the databases that two nodes try to open, and frees those and shared ReadWriteOnce PVCs from a
+  failed node.
 - `claim_labels` keeps the name of each volume's PVC up to date for metrics.
 
 Their inputs are the MDS's list of what each node holds (`node_inventory`), the kubelets' Leases (`kubelet_leases`) and

@@ -7,7 +7,7 @@
     taints           Removes the taint that kept pods off a fenced node, once it is no longer needed.
     broken volumes   Restarts the pods of a volume whose file system has become read-only or has shut down.
     restores         Shows the progress of a restore from a backup as events on its PVC.
-    databases        Shows a database that two nodes try to open at the same time as an event on its PVC.
+    refusals         Shows refused databases as events, and fences a failed node's mount that others are waiting for.
     holders          Detaches the volumes whose VolumeAttachment was force-deleted (*orphaned* attachments).
 
 `options.recover` has the names of the drivers to look after, by their kind: "block" or "fs". `options.node_loss_after`
@@ -20,22 +20,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
 from curve_csi.options import Options
 from curve_csi.recovery import node_inventory
 from curve_csi.recovery.broken_volumes import BrokenVolumeRecovery
 from curve_csi.recovery.claim_labels import ClaimLabeler
-from curve_csi.recovery.database_events import DatabaseEvents
 from curve_csi.recovery.dead_mounts import DeadMountRecovery
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.lost_nodes import LostNodeRecovery
 from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
+from curve_csi.recovery.refusals import RefusalRecovery
 from curve_csi.recovery.restore_events import RestoreEvents
 from curve_kube import credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
 from curve_storage.aio.repeat import idle, repeat
 from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import eviction
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_csi.recovery")
@@ -48,8 +50,8 @@ class RecoveryTiming:
     Attributes:
         lost_node_interval: The shortest interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts, broken volumes and obsolete taints.
-        orphan_interval: The interval between checks for attached volumes without a VolumeAttachment, and for refused
-            databases.
+        orphan_interval: The interval between checks for attached volumes without a VolumeAttachment, and for
+            refusals.
         label_interval: The interval between checks of the labels that name the PVC of each volume, and of restores.
         dead_mount_grace: How long a mount must look dead before its node is examined.
         broken_volume_grace: How long a volume must stay broken before its pods are deleted.
@@ -126,8 +128,15 @@ class Recovery:
                 )
             )
         if driver := options.recover.get("fs"):
-            databases = DatabaseEvents(cluster, objects, driver)
-            loops.append(_repeat("databases", timing.orphan_interval, databases.reconcile))
+            refusals = RefusalRecovery(
+                cluster,
+                objects,
+                driver=driver,
+                mounts=options.mounts,
+                lost_after=options.node_loss_after,
+                release=partial(eviction.release, cluster),
+            )
+            loops.append(_repeat("refusals", timing.orphan_interval, refusals.reconcile))
         try:
             await asyncio.gather(*loops)
         finally:

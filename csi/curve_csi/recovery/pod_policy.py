@@ -43,6 +43,7 @@ class Pod:
         terminating: Whether it is being deleted.
         stay_reason: Why it must not be moved off a lost node, or '' if it may be moved.
         job: Whether a Job owns it. The Job must then be told why the pod was deleted.
+        claims: The names of its PVCs.
     """
 
     namespace: str
@@ -55,6 +56,7 @@ class Pod:
     terminating: bool = False
     stay_reason: str = ""
     job: bool = False
+    claims: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -125,6 +127,7 @@ def summarize_pod(
         terminating=pod.is_deleting,
         stay_reason=_find_stay_reason(pod, owner, foreign, pools),
         job=owner == "Job",
+        claims=frozenset(pod.claim_names),
     )
 
 

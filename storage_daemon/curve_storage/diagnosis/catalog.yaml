@@ -166,10 +166,18 @@ node_plugin_down:
   remedy: Check the node plugin's pod on that node, and the tolerations and node selector of its DaemonSet.
 attached_elsewhere:
   <<: *starting
-  summary: The volume is still attached to another node.
-  headline: ["PVC {} is still attached to another node."]
+  summary: The volume is still in use on another node.
+  headline: ["PVC {} is still in use on another node."]
   scope: claim
-  remedy: Stop the pod that uses it there.
+  remedy: Stop the pod that uses it there. If a rolling update keeps that pod, give the Deployment the strategy Recreate.
+database_in_use:
+  <<: *starting
+  link: PVC
+  summary: A pod cannot open an SQLite or LMDB database, because another node has it open.
+  headline: ["A database in PVC {} is open on another node."]
+  scope: claim
+  remedy: Run the database's pods on one node, and give their Deployment the strategy Recreate.
+  runbook: reference/posix-compatibility.md#sqlite-and-lmdb
 
 volume_fenced: &failing
   severity: critical

@@ -32,7 +32,7 @@ from curve_storage.mds.copyset_rpc import CopysetCaller, CopysetLocation, Transp
 from curve_storage.mds.copyset_survey import CopysetSurveyor
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.filesystems.mounts import Mounts
-from curve_storage.mds.filesystems.refused_databases import RefusedDatabases
+from curve_storage.mds.filesystems.refusals import Refusals
 from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.health import ClusterHealth
 from curve_storage.mds.master_keys import MasterKeys
@@ -192,7 +192,7 @@ class LeaderTerm:
         self.garbage_collector = VolumeGarbageCollector(self.context, caller, self.purger, self.facts)
         self.filesystems = FilesystemRegistry(self.context, self.pools)
         self.mounts = Mounts(self.context, self.filesystems)
-        self.refused_databases = RefusedDatabases(self.context)
+        self.refusals = Refusals(self.context)
         self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
         self.feature_levels = FeatureLevelManager(self.context, members)
         self.restore = RestoreProcedure(

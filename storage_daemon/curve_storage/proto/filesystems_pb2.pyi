@@ -38,6 +38,25 @@ FILESYSTEM_STATUS_READY: FilesystemStatus.ValueType  # 1
 FILESYSTEM_STATUS_DELETING: FilesystemStatus.ValueType  # 2
 Global___FilesystemStatus: _TypeAlias = FilesystemStatus  # noqa: Y015
 
+class _RefusalKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RefusalKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefusalKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    REFUSAL_KIND_DATABASE: _RefusalKind.ValueType  # 0
+    """A lock on a database of SQLite or LMDB."""
+    REFUSAL_KIND_EXCLUSIVE_ACCESS: _RefusalKind.ValueType  # 1
+    """Exclusive access to the directory of a ReadWriteOnce PVC."""
+
+class RefusalKind(_RefusalKind, metaclass=_RefusalKindEnumTypeWrapper): ...
+
+REFUSAL_KIND_DATABASE: RefusalKind.ValueType  # 0
+"""A lock on a database of SQLite or LMDB."""
+REFUSAL_KIND_EXCLUSIVE_ACCESS: RefusalKind.ValueType  # 1
+"""Exclusive access to the directory of a ReadWriteOnce PVC."""
+Global___RefusalKind: _TypeAlias = RefusalKind  # noqa: Y015
+
 @_typing.final
 class Partition(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -635,22 +654,24 @@ class ReleaseRequest(_message.Message):
 Global___ReleaseRequest: _TypeAlias = ReleaseRequest  # noqa: Y015
 
 @_typing.final
-class RefusedDatabase(_message.Message):
-    """A database of SQLite in WAL mode or of LMDB that one mount could not open, because another one has it open."""
+class Refusal(_message.Message):
+    """Something that one mount could not get, because another one has it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     MOUNT_ID_FIELD_NUMBER: _builtins.int
     HOLDER_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     FILESYSTEM_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     HOLDER_NODE_FIELD_NUMBER: _builtins.int
     mount_id: _builtins.int
     holder_id: _builtins.int
-    """The mount that has it open."""
+    """The mount that has it."""
     path: _builtins.str
-    """The path of its lock file, from the root of the file system."""
+    """The locked file or the directory, from the root of the file system."""
+    kind: Global___RefusalKind.ValueType
     filesystem: _builtins.str
     """The MDS sets this and the following fields."""
     node: _builtins.str
@@ -662,40 +683,41 @@ class RefusedDatabase(_message.Message):
         mount_id: _builtins.int = ...,
         holder_id: _builtins.int = ...,
         path: _builtins.str = ...,
+        kind: Global___RefusalKind.ValueType = ...,
         filesystem: _builtins.str = ...,
         node: _builtins.str = ...,
         holder_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "holder_id", b"holder_id", "holder_node", b"holder_node", "mount_id", b"mount_id", "node", b"node", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "holder_id", b"holder_id", "holder_node", b"holder_node", "kind", b"kind", "mount_id", b"mount_id", "node", b"node", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RefusedDatabase: _TypeAlias = RefusedDatabase  # noqa: Y015
+Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
 
 @_typing.final
-class RefusedDatabases(_message.Message):
+class Refusals(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    DATABASES_FIELD_NUMBER: _builtins.int
+    REFUSALS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     @_builtins.property
-    def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedDatabase]: ...
+    def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Refusal]: ...
     def __init__(
         self,
         *,
-        databases: _abc.Iterable[Global___RefusedDatabase] | None = ...,
+        refusals: _abc.Iterable[Global___Refusal] | None = ...,
         cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "databases", b"databases"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "refusals", b"refusals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RefusedDatabases: _TypeAlias = RefusedDatabases  # noqa: Y015
+Global___Refusals: _TypeAlias = Refusals  # noqa: Y015
 
 @_typing.final
 class Empty(_message.Message):

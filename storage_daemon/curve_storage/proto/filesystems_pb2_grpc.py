@@ -116,15 +116,15 @@ class FilesystemsStub:
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.ReleaseRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
                 _registered_method=True)
-        self.ReportRefusedDatabase = channel.unary_unary(
-                '/curve.filesystems.v1.Filesystems/ReportRefusedDatabase',
-                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabase.SerializeToString,
+        self.ReportRefusal = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ReportRefusal',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Refusal.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
                 _registered_method=True)
-        self.ListRefusedDatabases = channel.unary_unary(
-                '/curve.filesystems.v1.Filesystems/ListRefusedDatabases',
+        self.ListRefusals = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ListRefusals',
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabases.FromString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Refusals.FromString,
                 _registered_method=True)
 
 
@@ -234,13 +234,13 @@ class FilesystemsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReportRefusedDatabase(self, request, context):
+    def ReportRefusal(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListRefusedDatabases(self, request, context):
+    def ListRefusals(self, request, context):
         """The reports of the last minute.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -330,15 +330,15 @@ def add_FilesystemsServicer_to_server(servicer, server):
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.ReleaseRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
             ),
-            'ReportRefusedDatabase': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReportRefusedDatabase,
-                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabase.FromString,
+            'ReportRefusal': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRefusal,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Refusal.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
             ),
-            'ListRefusedDatabases': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListRefusedDatabases,
+            'ListRefusals': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRefusals,
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabases.SerializeToString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Refusals.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -786,7 +786,7 @@ class Filesystems:
             _registered_method=True)
 
     @staticmethod
-    def ReportRefusedDatabase(request,
+    def ReportRefusal(request,
             target,
             options=(),
             channel_credentials=None,
@@ -799,8 +799,8 @@ class Filesystems:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/curve.filesystems.v1.Filesystems/ReportRefusedDatabase',
-            curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabase.SerializeToString,
+            '/curve.filesystems.v1.Filesystems/ReportRefusal',
+            curve__storage_dot_proto_dot_filesystems__pb2.Refusal.SerializeToString,
             curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
             options,
             channel_credentials,
@@ -813,7 +813,7 @@ class Filesystems:
             _registered_method=True)
 
     @staticmethod
-    def ListRefusedDatabases(request,
+    def ListRefusals(request,
             target,
             options=(),
             channel_credentials=None,
@@ -826,9 +826,9 @@ class Filesystems:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/curve.filesystems.v1.Filesystems/ListRefusedDatabases',
+            '/curve.filesystems.v1.Filesystems/ListRefusals',
             curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
-            curve__storage_dot_proto_dot_filesystems__pb2.RefusedDatabases.FromString,
+            curve__storage_dot_proto_dot_filesystems__pb2.Refusals.FromString,
             options,
             channel_credentials,
             insecure,

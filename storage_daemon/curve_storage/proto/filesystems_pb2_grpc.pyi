@@ -58,8 +58,8 @@ class FilesystemsStub:
     Publish: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.PublishRequest, _filesystems_pb2.Filesystem]
     OpenMount: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.MountRequest, _filesystems_pb2.Access]
     ReleaseMount: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.ReleaseRequest, _filesystems_pb2.Empty]
-    ReportRefusedDatabase: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.RefusedDatabase, _filesystems_pb2.Empty]
-    ListRefusedDatabases: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.RefusedDatabases]
+    ReportRefusal: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.Refusal, _filesystems_pb2.Empty]
+    ListRefusals: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.Refusals]
     """The reports of the last minute."""
 
 @_typing.type_check_only
@@ -90,8 +90,8 @@ class FilesystemsAsyncStub(FilesystemsStub):
     Publish: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.PublishRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     OpenMount: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.MountRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
     ReleaseMount: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.ReleaseRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
-    ReportRefusedDatabase: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.RefusedDatabase, _filesystems_pb2.Empty]  # type: ignore[assignment]
-    ListRefusedDatabases: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.RefusedDatabases]  # type: ignore[assignment]
+    ReportRefusal: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.Refusal, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    ListRefusals: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.Refusals]  # type: ignore[assignment]
     """The reports of the last minute."""
 
 class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
@@ -217,18 +217,18 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
 
     @_abc_1.abstractmethod
-    def ReportRefusedDatabase(
+    def ReportRefusal(
         self,
-        request: _filesystems_pb2.RefusedDatabase,
+        request: _filesystems_pb2.Refusal,
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]: ...
 
     @_abc_1.abstractmethod
-    def ListRefusedDatabases(
+    def ListRefusals(
         self,
         request: _filesystems_pb2.Empty,
         context: _ServicerContext,
-    ) -> _typing.Union[_filesystems_pb2.RefusedDatabases, _abc.Awaitable[_filesystems_pb2.RefusedDatabases]]:
+    ) -> _typing.Union[_filesystems_pb2.Refusals, _abc.Awaitable[_filesystems_pb2.Refusals]]:
         """The reports of the last minute."""
 
 def add_FilesystemsServicer_to_server(servicer: FilesystemsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

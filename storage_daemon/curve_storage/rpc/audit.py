@@ -49,7 +49,7 @@ ROUTINE: Final = frozenset(
         *_methods("mds.v1.Relay", "Call"),
         *_methods("snapshots.v1.Snapshots", "Get List Open PollFlushes FinishFlush"),
         *_methods("filesystems.v1.Filesystems", "Get List Administer OpenMount ReleaseMount"),
-        *_methods("filesystems.v1.Filesystems", "ReportRefusedDatabase ListRefusedDatabases"),
+        *_methods("filesystems.v1.Filesystems", "ReportRefusal ListRefusals"),
         *_methods("metadata.v1.Metadata", "GetState Stage"),
         *_methods("backups.v1.BackupLocator", "Locate"),
         *_methods("backups.v1.Restores", "List Open Report Fetch"),

@@ -26,6 +26,8 @@ WAITING_FOR_SET = "waiting for the other VolumeSnapshots that are taken at the s
 """Kubernetes shows this as the error of a VolumeSnapshot until that is ready, although nothing has failed."""
 NOT_PRIMARY = "this site is not the primary of"
 """Part of the error with which a standby site refuses to provision or attach a PVC, although nothing has failed."""
+IN_USE_ON_NODE = "its access mode allows one node, and it is in use on node"
+"""Part of the error with which a node refuses to mount a shared ReadWriteOnce PVC. The other node's name follows."""
 
 METRIC_LABELS = ("namespace", "persistentvolumeclaim", "persistentvolume")
 """These are the names that Kubernetes uses in its own metrics, so joins need no relabeling."""

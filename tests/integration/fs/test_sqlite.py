@@ -211,8 +211,8 @@ def wal_pod(path: Path) -> Iterator[WalPod]:
 
 def test_wal_database_is_refused_to_a_second_mount_and_reported(space: Claim) -> None:
     def reported_paths() -> list[str]:
-        reply = space.files.on_cluster(lambda cluster: cluster.mds.filesystems.ListRefusedDatabases(pb.Empty()))
-        return [each.path for each in reply.databases if each.node and each.holder_node]
+        reply = space.files.on_cluster(lambda cluster: cluster.mds.filesystems.ListRefusals(pb.Empty()))
+        return [each.path for each in reply.refusals if each.node and each.holder_node]
 
     here, there = (path / "refused.db" for path in space.paths)
     with wal_pod(here) as first, wal_pod(here) as neighbour, wal_pod(there) as second:

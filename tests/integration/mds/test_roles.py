@@ -140,7 +140,7 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets "
         "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes Fetch "
-        "ReportRefusedDatabase",
+        "ReportRefusal",
         "chunkserver": "RegisterChunkServer Report GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment Fetch",
     }

@@ -181,6 +181,6 @@ class DatabaseWorkload(Workload):
         await first.close()
 
     async def _check_report(self, holder: FileNode) -> None:
-        reports = [(each.path, each.holder_node) for each in self.world.term().refused_databases.current()]
+        reports = [(each.path, each.holder_node) for each in self.world.term().refusals.current()]
         if reports != [("/database/db-shm", holder.process.name)]:
             self.world.fail(f"the MDS has these reports of a refused database: {reports}")

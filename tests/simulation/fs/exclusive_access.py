@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.exclusive_access import XATTR
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
+from curve_storage.proto import filesystems_pb2 as pb
 from tests.simulation.fs.workload import Program, Workload
 from tests.simulation.fs.world import FileNode
 
@@ -37,6 +38,9 @@ class ExclusiveAccessWorkload(Workload):
             await asyncio.sleep(SESSION_TTL + 10)
             if await _acquire(other, volume):
                 world.fail("a mount has got exclusive access although the previous holder has not been fenced")
+            reports = [(each.kind, each.path, each.holder_node) for each in world.term().refusals.current()]
+            if reports != [(pb.REFUSAL_KIND_EXCLUSIVE_ACCESS, "/volume", holder.process.name)]:
+                world.fail(f"the MDS has these reports of refused exclusive access: {reports}")
 
         # The file is still open, as it is for a moment after a program with a mapping of it has exited.
         _, written = await holder.kernel.create(volume, b"data", program._tag("file"), os.O_RDWR)

@@ -16,7 +16,9 @@ from curve_storage.diagnosis.explain import explain
 from curve_storage.diagnosis.findings import derive_findings, examine
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, Reason, ReplicaSet, Status, Volume
 from curve_storage.diagnosis.report import Link
+from curve_storage.diagnosis.rules.kubernetes import check_kubernetes
 from curve_storage.errors import NotFound, Unavailable
+from curve_storage.telemetry.claims import IN_USE_ON_NODE
 from testkit.docs.documents import ROOT
 from tests.unit.diagnosis.states import cluster
 
@@ -200,3 +202,35 @@ def test_unfinished_replacement_of_credentials_is_reported_with_what_it_waits_fo
     condition = kube.Condition(**names, type="CredentialsReplaced", status="False", message="waiting for c-mds")
     (finding,) = derive_findings(cluster(0, kubernetes=kube.Kubernetes(conditions=[condition])))
     assert finding.evidence.endswith("CredentialsReplaced=False: waiting for c-mds")
+
+
+def shared_claim_codes(event: kube.Event, *, time: float, nodes: tuple[str, ...] = ("n1", "n2")) -> list[str]:
+    """Return the findings for a shared PVC with one pod on each of `nodes`, of which that on n2 has not started."""
+    claim = kube.Claim(namespace="shop", name="files", phase="Bound", persistent_volume="pv")
+    pods = [
+        kube.Pod(
+            namespace="shop", name=node, node=node, claims=["files"], phase="Pending" if node == "n2" else "Running"
+        )
+        for node in nodes
+    ]
+    state = cluster(time, kubernetes=kube.Kubernetes(claims=[claim], pods=pods, events=[event]))
+    assert state.kubernetes is not None
+    return [each.code for each in check_kubernetes(state, state.kubernetes)]
+
+
+@pytest.mark.parametrize(
+    ("holder", "code"), [("n1. Wait", "attached_elsewhere"), ("n2, by an earlier mount", "mount_failed")]
+)
+def test_shared_pvc_that_another_node_has_is_reported_like_a_block_volume(holder: str, code: str) -> None:
+    message = f'MountVolume.SetUp failed for volume "pv": {IN_USE_ON_NODE} {holder}'
+    event = kube.Event(kind="Pod", namespace="shop", name="n2", reason="FailedMount", message=message)
+    assert shared_claim_codes(event, time=60) == [code]
+
+
+def test_refused_database_is_reported_while_its_event_is_recent_and_its_pods_are_on_two_nodes() -> None:
+    event = kube.Event(
+        kind="PersistentVolumeClaim", namespace="shop", name="files", reason="CurveDatabaseInUse", message="app.db-shm"
+    )
+    assert shared_claim_codes(event, time=700) == ["database_in_use"]
+    assert not shared_claim_codes(event, time=700, nodes=("n2",))
+    assert not shared_claim_codes(event, time=1000)

@@ -9,7 +9,7 @@ import pytest
 
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound, PermissionDenied
 from curve_storage.fs.protocol.store_table import StoreTable
-from curve_storage.mds.filesystems.refused_databases import REPORT_TTL
+from curve_storage.mds.filesystems.refusals import REPORT_TTL
 from curve_storage.mds.restore.filesystems import reconcile
 from curve_storage.mds.state.records import META
 from curve_storage.proto import filesystems_pb2 as pb
@@ -92,13 +92,17 @@ async def test_refused_database_is_listed_with_both_nodes_for_a_minute(cluster: 
     await known.finish_creation((await known.create("a", "/store", {}, "")).id)
     for mount in (MOUNT, pb.Mount(id=78, node="node2", path="/mnt")):
         await cluster.term.mounts.open("a", mount, again=False)
-    refused = cluster.term.refused_databases
-    report = pb.RefusedDatabase(mount_id=77, holder_id=78, path="/pvc/\x1b.db-shm", holder_node="forged")
+    refused = cluster.term.refusals
+    report = pb.Refusal(mount_id=77, holder_id=78, path="/pvc/\x1b.db-shm", holder_node="forged")
     with pytest.raises(PermissionDenied):
         refused.report(report, caller="node2")
     refused.report(report, caller="node1")
     (listed,) = refused.current()
     assert (listed.filesystem, listed.node, listed.holder_node) == ("a", "node1", "node2")
     assert listed.path == "/pvc/\\x1b.db-shm"
-    await cluster.beats(int(REPORT_TTL) + 1)
+    await cluster.beats(int(REPORT_TTL) - 1)
+    refused.report(report, caller="node1")
+    await cluster.beats(int(REPORT_TTL) - 1)
+    assert refused.current(), "a repeated report must be listed for another minute"
+    await cluster.beats(2)
     assert not refused.current()

@@ -18,11 +18,13 @@ from curve_storage.diagnosis.kube import Attachment, Claim, Condition, Kubernete
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding, format_names
 from curve_storage.model.pool_names import DEFAULT_POOL
-from curve_storage.telemetry.claims import NOT_PRIMARY
+from curve_storage.telemetry.claims import IN_USE_ON_NODE, NOT_PRIMARY
 from curve_storage.units import format_size
 
 _STARTUP_SECONDS: Final = 60
 """Seconds after its creation during which one of Curve's pods may be unready without being reported."""
+_DATABASE_EVENT_SECONDS: Final = 900
+"""Seconds for which the event about a refused database counts. It is repeated every ten minutes while that lasts."""
 # For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
     **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp", "CredentialsReplaced"), "False"),
@@ -117,6 +119,7 @@ class _ClaimChecker:
             yield from self._check_volume(claim)
             for pod in pods:
                 yield from self._check_pod(claim, pod)
+            yield from self._check_databases(claim, pods)
 
     def _find_event(self, subject: Claim | Pod, reason: str) -> str:
         """Return the message of the latest such event, unless it was about an earlier object with the same name."""
@@ -216,4 +219,14 @@ class _ClaimChecker:
                 yield _Problem("attached_elsewhere", evidence)
         # The event may be about another volume of the pod, such as a ConfigMap.
         if f'"{claim.persistent_volume}"' in (message := self._find_event(pod, "FailedMount")):
+            # A shared volume has no attachments, so only the message tells that another node has it.
+            if IN_USE_ON_NODE in message and f"{IN_USE_ON_NODE} {pod.node}," not in message:
+                yield _Problem("attached_elsewhere", message)
             yield _Problem("mount_failed", message)
+
+    def _check_databases(self, claim: Claim, pods: list[Pod]) -> _Problems:
+        """Yield a database that a node was recently refused, unless the claim's pods are no longer on several nodes."""
+        event = self._events.get((claim.namespace, claim.name, "CurveDatabaseInUse"))
+        is_recent = event is not None and self._state.time - event.time < _DATABASE_EVENT_SECONDS
+        if event and is_recent and len({pod.node for pod in pods if pod.node}) > 1:
+            yield _Problem("database_in_use", event.message)

@@ -7,6 +7,8 @@ Both functions end the mount's session in every partition, and then make the obj
     Acts at the metaservers as   An administrator    The mount itself
     Removes it from the MDS      Yes                 No
     If an object server fails    Raises an error     Logs a warning
+
+The CSI controller also calls `release`, for a failed node's mount that another node is waiting for.
 """
 
 from __future__ import annotations

@@ -22,9 +22,10 @@ from curve_storage.fs.protocol.requests.exclusive_access import (
 )
 
 
-async def acquire(filesystem: Filesystem, ino: int, node: bytes) -> None:
-    """Acquire exclusive access to a directory for this mount, on the named node. Raises EBUSY if another has it."""
-    await filesystem.metadata.execute(ino, AcquireExclusiveAccess(ino, node[:MAX_NODE_NAME_BYTES]))
+async def try_acquire(filesystem: Filesystem, ino: int, node: bytes) -> bool:
+    """Acquire exclusive access to a directory for this mount, on the named node. Return False if another has it."""
+    command = AcquireExclusiveAccess(ino, node[:MAX_NODE_NAME_BYTES])
+    return not (await filesystem.metadata.execute(ino, command, expected=(errno.EBUSY,))).errno
 
 
 async def release(filesystem: Filesystem, ino: int) -> None:

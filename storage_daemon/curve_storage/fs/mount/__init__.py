@@ -13,7 +13,7 @@ what it has cached, and invalidates that when the metaserver reports a change.
 - `pending_replies`: finds out when the kernel has processed a reply.
 - `moved_directories`: keeps `..` correct in a directory that another mount has moved.
 - `directory_statistics`: counts requests by quota directory, for the metrics of each PVC.
-- `refused_databases`: reports the databases that programs cannot open, because another mount has them open.
+- `refusals`: reports the databases and ReadWriteOnce volumes that cannot be used, because another mount has them.
 - `summary`: the statistics that a mount reports to the volume host.
 - `privileges`: clears setuid, setgid and capabilities when a file changes.
 - `callers`: the credentials of the process that has made a request.

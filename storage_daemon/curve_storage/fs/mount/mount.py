@@ -40,7 +40,7 @@ from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
-from curve_storage.fs.mount.refused_databases import RefusedDatabaseReporter
+from curve_storage.fs.mount.refusals import RefusalReporter
 from curve_storage.fs.mount.summary import (
     DirectReadSummary,
     DirectWriteSummary,
@@ -196,7 +196,9 @@ class FilesystemMount:
         await self._recover_first_partition()
         filesystem.start(cache.run())
         operations = FilesystemOperations(filesystem, kernel_cache, mount_point)
-        operations.locks.on_database_refused = RefusedDatabaseReporter(filesystem, self._cluster).on_refused
+        refusals = RefusalReporter(filesystem, self._cluster, kernel_cache.names.find)
+        operations.locks.on_database_refused = refusals.on_database_refused
+        operations.xattrs.on_exclusive_access_refused = refusals.on_exclusive_access_refused
         return operations
 
     async def _recover_first_partition(self) -> None:

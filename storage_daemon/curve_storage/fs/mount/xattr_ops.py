@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from curve_storage.fs.client import exclusive_access
@@ -32,10 +33,12 @@ class XattrOperations:
 
     Attributes:
         has_extended_header: Whether the kernel has agreed to SETXATTR_EXT, which adds flags to each SETXATTR.
+        on_exclusive_access_refused: Awaited with the inode number of a directory that another mount has acquired.
     """
 
     def __init__(self, files: Filesystem, cache: KernelCache) -> None:
         self.has_extended_header = False
+        self.on_exclusive_access_refused: Callable[[int], Awaitable[None]] | None = None
         self._files = files
         self._cache = cache
         self._warmer = None if files.cache is None else CacheWarmer(files.cache, files.metadata, files.objects)
@@ -80,13 +83,19 @@ class XattrOperations:
         if command.name.startswith(WARMUP_PREFIX):
             raise OSError(errno.EPERM, os.strerror(errno.EPERM))
         if command.name == EXCLUSIVE_XATTR:
-            await exclusive_access.acquire(self._files, ino, value)
+            await self._acquire_exclusive_access(ino, value)
             return b""
         try:
             await self._files.change_inode(ino, command, request.fuse_request_id)
         finally:
             self._cache.on_xattr_set(ino)
         return b""
+
+    async def _acquire_exclusive_access(self, ino: int, node: bytes) -> None:
+        if not await exclusive_access.try_acquire(self._files, ino, node):
+            if self.on_exclusive_access_refused is not None:
+                await self.on_exclusive_access_refused(ino)
+            raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
 
     async def removexattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         command = SetXattr(ino, _xattr_name(body, 0), None, self._files.now())

@@ -170,12 +170,12 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         await self._run(context, lambda term: term.mounts.release(request.mount_id, calling_node()))
         return pb.Empty()
 
-    async def ReportRefusedDatabase(self, request: pb.RefusedDatabase, context: Context[Any, Any]) -> pb.Empty:
-        (await self._term_for_client(context)).refused_databases.report(request, caller=calling_node())
+    async def ReportRefusal(self, request: pb.Refusal, context: Context[Any, Any]) -> pb.Empty:
+        (await self._term_for_client(context)).refusals.report(request, caller=calling_node())
         return pb.Empty()
 
-    async def ListRefusedDatabases(self, request: pb.Empty, context: Context[Any, Any]) -> pb.RefusedDatabases:
+    async def ListRefusals(self, request: pb.Empty, context: Context[Any, Any]) -> pb.Refusals:
         term = await self._term_for_client(context)
         cluster = term.context.tables.cluster
         cluster_id = cluster.cluster_id if cluster else ""
-        return pb.RefusedDatabases(databases=term.refused_databases.current(), cluster_id=cluster_id)
+        return pb.Refusals(refusals=term.refusals.current(), cluster_id=cluster_id)

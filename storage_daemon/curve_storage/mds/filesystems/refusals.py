@@ -1,6 +1,6 @@
-"""Remember the databases that mounts could not open because another mount has them open, for the CSI controller.
+"""Remember the databases and directories that mounts were refused because another has them, for the CSI controller.
 
-Nothing is stored in etcd, because a mount repeats its report for as long as a program keeps trying.
+Nothing is stored in etcd, because a mount repeats its report for as long as a program or the kubelet keeps trying.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ _MAX_PATH_LENGTH: Final = 512
 _log = logs.get("mds")
 
 
-class RefusedDatabases:
-    """The recent reports of SQLite and LMDB databases that two mounts have tried to use at the same time."""
+class Refusals:
+    """The recent reports of databases and ReadWriteOnce volumes that two mounts have tried to use at once."""
 
     def __init__(self, context: MdsContext) -> None:
         self._context = context
-        self._reports: dict[tuple[int, str], tuple[float, pb.RefusedDatabase]] = {}
+        self._reports: dict[tuple[int, str], tuple[float, pb.Refusal]] = {}
         """Each report with its monotonic time, by mount ID and path."""
 
-    def report(self, request: pb.RefusedDatabase, *, caller: str) -> None:
+    def report(self, request: pb.Refusal, *, caller: str) -> None:
         """Record a mount's report, and add the names of the file system and of both nodes.
 
         Raises:
@@ -41,18 +41,19 @@ class RefusedDatabases:
         where = f"mount {request.mount_id:016x}"
         if mount is None:
             raise NotFound(
-                "cannot report a refused database: the mount was released",
+                "cannot report a refusal: the mount was released",
                 where=where,
                 todo="Mount the file system again",
             )
         if caller not in ("", mount.node):
             raise PermissionDenied(
-                f"cannot report a refused database: the mount does not belong to node {caller}",
+                f"cannot report a refusal: the mount does not belong to node {caller}",
                 where=where,
                 todo="Use the certificate of the mount's node",
             )
         holder = tables.mounts.get(request.holder_id)
-        report = pb.RefusedDatabase(
+        report = pb.Refusal(
+            kind=request.kind,
             mount_id=mount.id,
             holder_id=request.holder_id,
             path=printable(request.path)[:_MAX_PATH_LENGTH],
@@ -62,18 +63,21 @@ class RefusedDatabases:
         )
         key = mount.id, report.path
         self._remove_expired()
-        if key in self._reports or len(self._reports) >= MAX_REPORTS:
+        is_new = key not in self._reports
+        if is_new and len(self._reports) >= MAX_REPORTS:
             return
         self._reports[key] = self._context.clock.monotonic(), report
-        _log.warning(
-            "a node cannot open an SQLite or LMDB database, because another node has it open",
-            filesystem=report.filesystem,
-            lock_file=report.path,
-            node=report.node,
-            other_node=report.holder_node,
-        )
+        # A short wait for a ReadWriteOnce volume is normal when a pod moves, and the kubelet reports it.
+        if is_new and report.kind == pb.REFUSAL_KIND_DATABASE:
+            _log.warning(
+                "a node cannot open an SQLite or LMDB database, because another node has it open",
+                filesystem=report.filesystem,
+                file=report.path,
+                node=report.node,
+                other_node=report.holder_node,
+            )
 
-    def current(self) -> list[pb.RefusedDatabase]:
+    def current(self) -> list[pb.Refusal]:
         """Return the reports of the last REPORT_TTL seconds."""
         self._remove_expired()
         return [report for _, report in self._reports.values()]
