@@ -7,6 +7,7 @@ import fcntl
 import itertools
 import os
 import random
+import signal
 import subprocess
 import sys
 import time
@@ -48,6 +49,7 @@ import sqlite3, sys
 connection = sqlite3.connect(sys.argv[1], timeout=1, isolation_level=None)
 for line in sys.stdin:
     try:
+        connection.execute(f"pragma locking_mode = {sys.argv[2]}")
         connection.execute("pragma journal_mode = wal")
         # Without syncs, the commits stay on the node until something else sends them.
         connection.execute("pragma synchronous = off")
@@ -200,8 +202,8 @@ class WalPod:
 
 
 @contextmanager
-def wal_pod(path: Path) -> Iterator[WalPod]:
-    command = [sys.executable, "-c", WAL_POD, str(path)]
+def wal_pod(path: Path, locking_mode: str = "normal") -> Iterator[WalPod]:
+    command = [sys.executable, "-c", WAL_POD, str(path), locking_mode]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield WalPod(process)
@@ -209,16 +211,17 @@ def wal_pod(path: Path) -> Iterator[WalPod]:
             process.kill()
 
 
-def test_wal_database_is_refused_to_a_second_mount_and_reported(space: Claim) -> None:
-    def reported_paths() -> list[str]:
-        reply = space.files.on_cluster(lambda cluster: cluster.mds.filesystems.ListRefusals(pb.Empty()))
-        return [each.path for each in reply.refusals if each.node and each.holder_node]
+def reported_paths(space: Claim) -> list[str]:
+    reply = space.files.on_cluster(lambda cluster: cluster.mds.filesystems.ListRefusals(pb.Empty()))
+    return [each.path for each in reply.refusals if each.node and each.holder_node]
 
+
+def test_wal_database_is_refused_to_a_second_mount_and_reported(space: Claim) -> None:
     here, there = (path / "refused.db" for path in space.paths)
     with wal_pod(here) as first, wal_pod(here) as neighbour, wal_pod(there) as second:
         assert first.insert("first") == neighbour.insert("neighbour") == "committed"
         assert second.insert("second") == "locking protocol"
-        until(lambda: "/claim/refused.db-shm" in reported_paths())
+        until(lambda: "/claim/refused.db-shm" in reported_paths(space))
         assert first.insert("again") == "committed"
 
 
@@ -244,6 +247,54 @@ def test_rolling_update_of_a_wal_database_loses_no_commit(space: Claim, end: str
         with closing(connect(path / name)) as connection:
             assert connection.execute("pragma integrity_check").fetchall() == [("ok",)]
             assert connection.execute("select count(*) from events").fetchall() == [(22,)]
+
+
+def read_events(path: Path) -> set[str]:
+    with closing(connect(path)) as connection:
+        assert connection.execute("pragma integrity_check").fetchall() == [("ok",)]
+        return {name for (name,) in connection.execute("select name from events")}
+
+
+@pytest.mark.parametrize("end", ["exit", "kill"])
+def test_rolling_update_with_exclusive_locking_mode_loses_no_commit(space: Claim, end: str) -> None:
+    """This mode has no `-shm` file. The lock on the database itself keeps the second pod out."""
+    here, there = (path / f"exclusive-{end}.db" for path in space.paths)
+    with wal_pod(here, "exclusive") as old, wal_pod(there, "exclusive") as new:
+        assert old.insert("first") == "committed"
+        assert not Path(f"{there}-shm").exists()
+        assert new.insert("refused") == "database is locked"
+        assert old.insert("last") == "committed"
+        if end == "exit":
+            old.process.communicate()
+        else:
+            old.process.kill()
+        until(lambda: new.insert("new") == "committed")
+        new.process.communicate()
+    assert read_events(here) == {"first", "last", "new"}
+
+
+@pytest.mark.slow
+def test_frozen_mount_keeps_a_database_with_exclusive_locking_mode(space: Claim) -> None:
+    """If its lock expired, both pods would write to the `-wal` file, each at the position that it remembers."""
+    here, there = (path / "frozen.db" for path in space.paths)
+    with wal_pod(here, "exclusive") as old, wal_pod(there, "exclusive") as new:
+        assert old.insert("before") == "committed"
+        assert new.insert("refused") == "database is locked"
+        # The volume host would replace a data process that does not respond.
+        frozen = [space.files.playground.identity("volumehost").pid, space.files.data_process(space.mounts[0])]
+        for pid in frozen:
+            os.kill(pid, signal.SIGSTOP)
+        try:
+            until(lambda: new.insert("new") == "committed" or "/claim/frozen.db" in reported_paths(space))
+        finally:
+            for pid in frozen:
+                os.kill(pid, signal.SIGCONT)
+        assert old.insert("after") == "committed"
+        assert new.insert("refused") == "database is locked"
+        old.process.kill()
+        until(lambda: new.insert("last") == "committed")
+        new.process.communicate()
+    assert read_events(here) == {"before", "after", "last"}
 
 
 def test_blocking_request_for_the_lock_of_lmdb_fails_on_a_second_mount(space: Claim) -> None:

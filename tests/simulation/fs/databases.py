@@ -17,6 +17,7 @@ from tests.simulation.fs.workload import Program, Workload
 from tests.simulation.fs.world import FileNode
 
 _DATABASE_BYTE = range(128, 129)
+_SQLITE_BYTES = range(0x4000_0000, 0x4000_0200)
 
 
 class Commit(NamedTuple):
@@ -34,6 +35,7 @@ class Connection:
         self._world = program.world
         self._lock_file: Handle | None = None
         self._log: Handle | None = None
+        self._database: Handle | None = None
 
     async def try_lock(self, kind: int, span: range, *, wait: bool = False) -> bool:
         """Request a lock on the lock file, which is opened if necessary, and return whether it was granted."""
@@ -44,6 +46,14 @@ class Connection:
         await self._program.do(call, self._kernel.lock(self._lock_file, kind, span, wait=wait))
         if call.error not in (0, errno.EAGAIN):
             self._world.history.failures.append(call)
+        return call.succeeded
+
+    async def try_lock_database(self) -> bool:
+        """Lock the database itself, as SQLite does with `locking_mode=EXCLUSIVE`, and return whether that worked."""
+        self._database = self._database or await self._open(self._load.database)
+        assert self._database is not None
+        call = self._program.call("lock", self._database.node, fcntl.F_WRLCK, _SQLITE_BYTES)
+        await self._program.do(call, self._kernel.lock(self._database, fcntl.F_WRLCK, _SQLITE_BYTES, wait=False))
         return call.succeeded
 
     async def open(self) -> bool:
@@ -92,6 +102,9 @@ class Connection:
         if self._log is not None:
             await self._program.close(self._log)
             self._log = None
+        if self._database is not None:
+            await self._program.close(self._database)
+            self._database = None
 
     async def _open(self, node: int) -> Handle | None:
         handle: Handle | None = await self._program.must(
@@ -104,11 +117,12 @@ class DatabaseWorkload(Workload):
     """Every mount keeps trying to open one database. A script first disconnects the mount that has it open.
 
     Attributes:
-        lock_file, log: The inode numbers of the database's files.
+        database, lock_file, log: The inode numbers of the database's files.
         users: The mounts that have the database open.
     """
 
     def configure(self) -> None:
+        self.database = 0
         self.lock_file = 0
         self.log = 0
         self.users: set[int] = set()
@@ -141,18 +155,18 @@ class DatabaseWorkload(Workload):
         kernel = program.kernel
         directory = await kernel.mkdir(ROOT_INO, b"database", program._tag("directory"))
         nodes = []
-        for name in (b"db-shm", b"db-wal"):
+        for name in (b"db", b"db-shm", b"db-wal"):
             seen, handle = await kernel.create(directory.node, name, program._tag("file"), os.O_EXCL)
             await program.close(handle)
             nodes.append(seen.node)
         await kernel.sync_directory(directory.node)
-        self.lock_file, self.log = nodes
+        self.database, self.lock_file, self.log = nodes
 
     async def _script(self, holder: FileNode, first_program: Program, second_program: Program) -> None:
         world = self.world
         first = Connection(self, first_program)
         second = Connection(self, second_program)
-        if not await first.open():
+        if not (await first.open() and await first.try_lock_database()):
             world.fail("a database that nobody uses is refused")
         await first.commit()
 
@@ -165,9 +179,11 @@ class DatabaseWorkload(Workload):
         if await second.try_lock(fcntl.F_WRLCK, range(200)):
             world.fail("a lock file is taken from a mount that has not been fenced")
         await second.open()
+        await self._check_report(holder)
+        if await second.try_lock_database():
+            world.fail("an SQLite database is taken from a writer that has not been fenced")
         world.network.set_cut(world.network.cut - links)
         await second.close()
-        await self._check_report(holder)
         await first.close()
 
         # The first mount's outage would excuse a lost commit, so the second one hands the database over.

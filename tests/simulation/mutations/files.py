@@ -115,6 +115,11 @@ def expired_mounts_lose_databases(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_keeps_locks", lambda partition, ino, session: sessions.is_alive(partition, session))
 
 
+@mutation("An SQLite database without a lock file is taken from a writer that has not been fenced", FILES, "databases")
+def expired_mounts_lose_sqlite_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "_may_write_sqlite_database", lambda *_: False)
+
+
 @mutation("A free lock is granted although it is a waiter's turn", FILES, "lock queues")
 def newcomers_overtake_waiters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_check_no_waiter_is_first", lambda *_: None)

@@ -35,6 +35,7 @@ from curve_storage.aio.tasks import ignore_exception
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.metadata.ops import locks
+from curve_storage.fs.protocol import database_locks
 from curve_storage.fs.protocol.model import MAX_INT64, FileLock, Inode
 from curve_storage.fs.protocol.requests.base import BaseCommand, InodeReply, Reply, encode
 from curve_storage.fs.protocol.requests.leases import LEASE_VALID_SECONDS
@@ -124,6 +125,7 @@ class _Activity:
     def __init__(self) -> None:
         self.requests: deque[float] = deque(maxlen=MIN_REQUESTS_PER_SECOND)
         self.paused_until = float("-inf")
+        self.is_sqlite = False
 
 
 class LockDelegations:
@@ -235,10 +237,11 @@ class LockDelegations:
         if activity is None or isinstance(command, CloseLocks):
             return
         activity.requests.append(now)
+        activity.is_sqlite = activity.is_sqlite or database_locks.is_sqlite_lock(command.lock)
         is_busy = len(activity.requests) == MIN_REQUESTS_PER_SECOND and now - activity.requests[0] <= 1.0
         if is_busy and now >= activity.paused_until and ino not in self._by_ino:
             delegation = self._by_ino[ino] = _Delegation()
-            self._filesystem.start(self._run_delegation(ino, delegation))
+            self._filesystem.start(self._run_delegation(DelegateLocks(ino, is_sqlite=activity.is_sqlite), delegation))
 
     def _activity_of(self, ino: int) -> _Activity | None:
         """Return a file's record, or None if the file has been closed, because nothing would remove it then."""
@@ -284,10 +287,11 @@ class LockDelegations:
         finally:
             del self._recalls[ino]
 
-    async def _run_delegation(self, ino: int, delegation: _Delegation) -> None:
+    async def _run_delegation(self, request: DelegateLocks, delegation: _Delegation) -> None:
         """Request a delegation, keep it for its time, and return it."""
+        ino = request.ino
         try:
-            outcome = await self._request(ino, delegation)
+            outcome = await self._request(request, delegation)
             if outcome is _Outcome.GRANTED:
                 await delegation.serve()
                 await self._send_return(ReturnLocks(ino, delegation.table))
@@ -301,14 +305,15 @@ class LockDelegations:
         finally:
             self._forget(ino)
 
-    async def _request(self, ino: int, delegation: _Delegation) -> _Outcome:
+    async def _request(self, request: DelegateLocks, delegation: _Delegation) -> _Outcome:
         """Ask the metaserver for a delegation, and make it valid if it is granted."""
+        ino = request.ino
         try:
             # The file is created before the request, so that no delegation exists without one if the process crashes.
             flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
             delegation.descriptor = os.open(self._directory / str(ino), flags, 0o600)
             requested_at = self._now()
-            table = (await self._metadata.execute(ino, DelegateLocks(ino))).held
+            table = (await self._metadata.execute(ino, request)).held
         except (OSError, CurveError):
             return _Outcome.UNKNOWN
         if table is None:

@@ -116,7 +116,7 @@ class LockManager:
         try:
             return await self._delegations.execute(command, wait=wait)
         except OSError as error:
-            if error.errno == DATABASE_IN_USE and lock.exclusive:
+            if error.errno == DATABASE_IN_USE and lock.exclusive and not database_locks.is_sqlite_lock(lock):
                 self._refused_owners.setdefault(command.ino, set()).add(lock.owner)
             raise
 

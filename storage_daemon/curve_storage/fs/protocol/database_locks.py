@@ -11,6 +11,9 @@ long as it has the database open.
 
 The first process locks that byte exclusively, initializes the lock file, and converts its lock to a shared one. The
 others take only the shared lock. Curve grants database locks to one mount at a time (see `fs.metadata.ops.locks`).
+
+In every mode, SQLite also locks 512 bytes at an offset of 1 GiB in the database itself. With a rollback journal, or in
+WAL mode with `locking_mode=EXCLUSIVE`, there is no lock file, and these *SQLite locks* alone protect the journal.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from curve_storage.fs.protocol.model import FileLock, Inode
 
 _SQLITE_SUFFIX: Final = b"-shm"
 _SQLITE_BYTE: Final = 128
+_SQLITE_LOCKS_START: Final = 0x4000_0000
+_SQLITE_LOCKS_LAST: Final = _SQLITE_LOCKS_START + 511
 _LMDB_NAME: Final = b"lock.mdb"
 _LMDB_SUFFIX: Final = b"-lock"
 _LMDB_BYTE: Final = 0
@@ -48,3 +53,8 @@ def is_database_lock(inode: Inode | None, lock: FileLock) -> bool:
     Only its end is compared, because a held lock may have been merged with SQLite's locks on the preceding bytes.
     """
     return not lock.is_flock and lock.last == locked_byte(inode)
+
+
+def is_sqlite_lock(lock: FileLock) -> bool:
+    """Return whether a lock is one that SQLite takes on the database itself."""
+    return not lock.is_flock and lock.start >= _SQLITE_LOCKS_START and lock.last <= _SQLITE_LOCKS_LAST

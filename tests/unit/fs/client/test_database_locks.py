@@ -157,3 +157,44 @@ async def test_lmdb_cannot_skip_its_recovery_if_the_holder_fails_between_its_two
     world.apply(RequestHeader(1, 1, 0), EvictSession(1))
     assert not await other.lock(fcntl.F_RDLCK, 0, wait=True)
     assert await other.open_database(0)
+
+
+PENDING, SHARED_FIRST, SHARED_LAST = (0x4000_0000 + offset for offset in (0, 2, 511))
+"""The bytes that SQLite locks in the database itself."""
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_delegated", [False, True])
+async def test_silent_mount_keeps_its_exclusive_lock_on_an_sqlite_database_until_it_is_fenced(
+    world: Any, is_delegated: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `locking_mode=EXCLUSIVE`, SQLite goes on writing to its `-wal` file, and never asks for a lock again."""
+    monkeypatch.setattr(lock_delegations, "DELEGATION_SECONDS", 600.0)
+    monkeypatch.setattr(lock_delegations, "MIN_REQUESTS_PER_SECOND", 1 if is_delegated else 16)
+    ino = await create_file(world, b"app.db")
+    silent = Process(world, world.mount(1), ino)
+    other = Process(world, world.mount(2), ino)
+    reported: list[int] = []
+    other.mount.requests.locks.on_database_refused = reported.append
+    assert await silent.lock(fcntl.F_RDLCK, SHARED_FIRST, SHARED_LAST)
+    assert await silent.lock(fcntl.F_WRLCK, PENDING, SHARED_LAST)
+    assert not await other.lock(fcntl.F_RDLCK, PENDING) and not reported
+    for _ in range(2):
+        world.wait(int(3 * SESSION_TTL))
+        assert not await other.lock(fcntl.F_WRLCK, 0, MAX_INT64)
+        reported.clear()
+        assert not await other.lock(fcntl.F_RDLCK, PENDING)
+        assert reported == [ino]
+    world.apply(RequestHeader(1, 1, 0), EvictSession(1))
+    await asyncio.sleep(1)
+    assert await other.lock(fcntl.F_RDLCK, PENDING)
+    for each in (silent, other):
+        each.mount.files.stop()
+
+
+async def test_silent_reader_of_an_sqlite_database_loses_its_lock(world: Any) -> None:
+    ino = await create_file(world, b"app.db")
+    silent = Process(world, world.mount(1), ino)
+    assert await silent.lock(fcntl.F_RDLCK, SHARED_FIRST, SHARED_LAST)
+    world.wait(int(3 * SESSION_TTL))
+    assert await Process(world, world.mount(2), ino).lock(fcntl.F_WRLCK, PENDING, SHARED_LAST)

@@ -10,7 +10,8 @@ that mount's session expires first, it counts as having held a conflicting lock.
 
 A *database lock* (see `fs.protocol.database_locks`) is granted to one mount at a time, even if it is shared. The locks
 on a database's lock file stay until their session has ended. Revoking them would not stop the old holder, which writes
-to the database's other files, and may take no further lock before it does.
+to the database's other files, and may take no further lock before it does. For the same reason, a
+session that may have an exclusive *SQLite lock* keeps its locks on that file until it has ended.
 
 A *session* is the record of one mount. It has *expired* if the mount has sent no command for SESSION_TTL, and it
 becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.
@@ -63,12 +64,14 @@ class LockTable(msgspec.Struct, array_like=True):
     Attributes:
         delegate: The session to which the locks are delegated, or 0.
         recalled_at: When another mount first asked for the end of that delegation, on the partition's clock.
+        is_sqlite_delegation: Whether the delegate uses SQLite locks, and so may have an exclusive one.
     """
 
     held: list[FileLock] = []
     revoked_sessions: list[int] = []
     delegate: int = 0
     recalled_at: int | None = None
+    is_sqlite_delegation: bool = False
 
 
 _decode: Final = msgspec.msgpack.Decoder(LockTable).decode
@@ -139,26 +142,52 @@ def _is_database_lock_file(partition: Partition, ino: int) -> bool:
     return database_locks.locked_byte(partition.peek(ino)) is not None
 
 
+def _may_write_sqlite_database(locks: LockTable, session: int) -> bool:
+    if locks.delegate == session and locks.is_sqlite_delegation:
+        return True
+    return any(
+        lock.session == session and lock.exclusive and database_locks.is_sqlite_lock(lock) for lock in locks.held
+    )
+
+
+def _needs_fencing(partition: Partition, ino: int, session: int) -> bool:
+    """Return whether a session's locks on a file protect other files too, so that they must never be revoked."""
+    return _is_database_lock_file(partition, ino) or _may_write_sqlite_database(_load(partition, ino), session)
+
+
 def _keeps_locks(partition: Partition, ino: int, session: int) -> bool:
     """Return whether a session's locks on a file are in force. If not, they block nobody and can be revoked."""
-    if _is_database_lock_file(partition, ino):
-        return not sessions.load(partition, session).ended
-    return sessions.is_alive(partition, session)
+    if sessions.is_alive(partition, session):
+        return True
+    return _needs_fencing(partition, ino, session) and not sessions.load(partition, session).ended
+
+
+def _find_expired_sqlite_writer(partition: Partition, ino: int, locks: LockTable) -> int:
+    """Return the session that keeps its SQLite locks on a file although it has expired, or 0."""
+    for session in sorted({locks.delegate, *(lock.session for lock in locks.held)}):
+        is_silent = _may_write_sqlite_database(locks, session) and not sessions.is_alive(partition, session)
+        if is_silent and _keeps_locks(partition, ino, session):
+            return session
+    return 0
 
 
 def _find_database_holder(partition: Partition, ino: int, locks: LockTable) -> int:
-    """Return the session that has the database lock on a file, or 0. A delegate may have it, and so counts too."""
+    """Return the session that keeps other mounts from using a database until it closes that or is fenced, or 0.
+
+    For a lock file, this is the session with the database lock. A delegate may have that, and so counts too.
+    """
     if not _is_database_lock_file(partition, ino):
-        return 0
+        return _find_expired_sqlite_writer(partition, ino, locks)
     inode = partition.peek(ino)
     holders = [locks.delegate, *(lock.session for lock in locks.held if database_locks.is_database_lock(inode, lock))]
     return next((session for session in holders if session and _keeps_locks(partition, ino, session)), 0)
 
 
 def _check_database_not_in_use(partition: Partition, ino: int, locks: LockTable, requested: FileLock) -> None:
-    """Fail with DATABASE_IN_USE if the requested lock is a database lock, and another mount has one."""
-    is_database_lock = database_locks.is_database_lock(partition.peek(ino), requested)
-    if is_database_lock and _find_database_holder(partition, ino, locks) not in (0, requested.session):
+    """Fail with DATABASE_IN_USE if a database lock or an SQLite lock is requested, and another mount is the holder."""
+    inode = partition.peek(ino)
+    is_for_database = database_locks.is_sqlite_lock(requested) or database_locks.is_database_lock(inode, requested)
+    if is_for_database and _find_database_holder(partition, ino, locks) not in (0, requested.session):
         fail(DATABASE_IN_USE)
 
 
@@ -253,6 +282,7 @@ def delegate(partition: Partition, request: DelegateLocks, session: int) -> Dele
     if is_shared or locks.delegate or session in locks.revoked_sessions or len(locks.held) > MAX_DELEGATED_LOCKS:
         return DelegationReply()
     locks.delegate = session
+    locks.is_sqlite_delegation = request.is_sqlite
     _store(partition, ino, locks)
     return DelegationReply(held=locks.held)
 
@@ -278,15 +308,18 @@ def recall(partition: Partition, ino: int, session: int) -> RecallReply:
     """Ask for the end of another mount's delegation, and revoke its locks if it has failed to return them.
 
     Nothing is sent to the delegate, which returns every delegation after a short time by itself. The caller repeats
-    this command while the reply has `still_held`.
+    this command while the reply has `still_held`. It fails with DATABASE_IN_USE if only fencing can end the delegation
+    of SQLite locks.
     """
     locks = _load(partition, ino)
     now = partition.state.clock
     if locks.delegate in (0, session):
         return RecallReply()
+    if _find_expired_sqlite_writer(partition, ino, locks):
+        fail(DATABASE_IN_USE)
     if locks.recalled_at is None:
         locks.recalled_at = now
-    is_overdue = now - locks.recalled_at > _MAX_RECALL_MS and not _is_database_lock_file(partition, ino)
+    is_overdue = now - locks.recalled_at > _MAX_RECALL_MS and not _needs_fencing(partition, ino, locks.delegate)
     if is_overdue or not _keeps_locks(partition, ino, locks.delegate):
         _revoke(partition, locks, {locks.delegate})
         locks = LockTable(locks.held, locks.revoked_sessions)

@@ -65,7 +65,7 @@ class LockReply(Reply):
 
 
 class ListLocksReply(Reply):
-    """The locks on a file that are in force, and the session that has its database lock, or 0."""
+    """The locks on a file that are in force, and the session for which others get DATABASE_IN_USE, or 0."""
 
     locks: list[FileLock] = []
     database_holder: int = 0
@@ -130,10 +130,12 @@ class DelegateLocks(BaseCommand[DelegationReply], tag=55):
     """Let the mount manage a file's locks by itself until `ReturnLocks`, provided that no other mount has any.
 
     The leader sets `has_waiters`, and so refuses the delegation, while requests for the file's locks are queued.
+    `is_sqlite` says that the mount has taken SQLite locks on the file (see `database_locks`).
     """
 
     ino: Number
     has_waiters: bool = False
+    is_sqlite: bool = False
 
     traits = CommandTraits(
         sender=Sender.ANY_MOUNT,
