@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -77,6 +78,19 @@ def parse(text: str) -> list[Mount]:
 def mounts(process: int | str = "self") -> list[Mount]:
     """Return the mounts in the mount namespace of `process`. Raise OSError if the process has exited."""
     return parse(Path(f"/proc/{process}/mountinfo").read_text(errors="surrogateescape"))
+
+
+def find_process_with(source: str) -> int | None:
+    """Return the ID of a process whose mount namespace has a mount with this source, or None if none is visible."""
+    checked: set[str] = set()
+    for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdecimal()):
+        # The process may have exited.
+        with suppress(OSError):
+            namespace = os.readlink(f"/proc/{pid}/ns/mnt")
+            if namespace not in checked and any(each.source == source for each in mounts(pid)):
+                return pid
+            checked.add(namespace)
+    return None
 
 
 def find_topmost(target: str | Path, table: Iterable[Mount]) -> Mount | None:

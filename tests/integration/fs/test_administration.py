@@ -47,6 +47,19 @@ def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: FsPlaygro
 
 
 @pytest.mark.slow
+def test_unmount_names_the_process_whose_namespace_has_a_copy_of_the_mount(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    command = ["unshare", "--mount", "sh", "-c", "echo; read _"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None and holder.stdout.readline()
+        error = files.curve("fs", "umount", mounted.one, status=5).stderr
+        assert f"mount namespace of process {holder.pid}" in " ".join(error.split())
+        mounted.one.rmdir()
+        until(lambda: files.mount_at(mounted.one) is None)
+
+
+@pytest.mark.slow
 def test_failed_fs_commands_leave_no_directories_behind(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.curve("fs", "mount", "mistyped", files.folder / "made" / "for it", status=3)
     assert not (files.folder / "made").exists()

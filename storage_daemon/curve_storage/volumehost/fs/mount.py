@@ -35,7 +35,7 @@ from curve_storage.errors import CurveError, DeadlineExceeded, InUse
 from curve_storage.fs.client.cache import retained
 from curve_storage.fuse import mount
 from curve_storage.system.atomic_file import write_atomic
-from curve_storage.system.mountinfo import Mount, find_topmost, mounts
+from curve_storage.system.mountinfo import Mount, find_process_with, find_topmost, mounts
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
@@ -144,7 +144,7 @@ class FileMount(SupervisedProcess):
         """Unmount the file system and wait for its remaining writes. The caller must hold `lock`.
 
         Raises:
-            InUse: The mount is busy or has bind mounts, and `force` is not set.
+            InUse: The mount is busy, or has bind mounts or a copy in another namespace, and `force` is not set.
             DeadlineExceeded: The remaining writes are still pending, and `force` is not set.
         """
         found = self.find_mounts()
@@ -169,6 +169,13 @@ class FileMount(SupervisedProcess):
         if self._gone.is_set():
             return
         if not force and self._failure is None:
+            # A new mount namespace starts with copies of all mounts, and an unmount does not reach the private ones.
+            if (pid := await asyncio.to_thread(find_process_with, self._source)) is not None:
+                raise InUse(
+                    f"the file system is unmounted here, but is still mounted in the mount namespace of process {pid}",
+                    where=self.where,
+                    todo="The mount ends when you remove the empty mount point, or when that namespace ends",
+                )
             raise DeadlineExceeded(
                 "the file system is unmounted, but its data process has not finished flushing: "
                 f"{self.condition()[1] or 'one of its files is still open'}",
