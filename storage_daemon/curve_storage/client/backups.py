@@ -24,8 +24,6 @@ from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.config import TlsFiles
 
-RESERVED_LABEL = "snapshotclone.reserved"
-"""The label of a snapshot that was taken for a backup that has yet to start. The service deletes it if none does."""
 STAGING_DIRECTORY = "/clone"
 """The MDS directory of the volumes that are being copied or restored. Each is named after the ID of its task."""
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

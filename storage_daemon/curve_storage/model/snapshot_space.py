@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from curve_storage.errors import InvalidArgument, SnapshotSpaceFull
 from curve_storage.units import format_size
@@ -11,6 +11,13 @@ from curve_storage.units import format_size
 PARAMETER = "snapshotSpacePercent"
 """The StorageClass parameter that sets the limit, as a percentage of the size. It is stored as a label of this name."""
 DEFAULT_PERCENT = 200
+LIMIT_REACHED = "cannot take another snapshot or clone"
+"""Begins each refusal that the deletion of older snapshots of the same source can end. Schedules recognize it."""
+TASK_LABEL = "snapshotclone.task"
+"""The label of a snapshot that a backup or a copy deletes when it ends. Its value is the ID of the task."""
+RESERVED_LABEL = "snapshotclone.reserved"
+"""The label of a snapshot that was taken for a backup that has yet to start. The service deletes it if none does."""
+_EXEMPT_BACKUPS = 2
 _TRASH_PERCENT = 10
 _PERCENT = re.compile(r"[0-9]{1,6}")
 
@@ -41,16 +48,21 @@ def trash_share(capacity: int, tenants: int) -> int:
     return capacity * _TRASH_PERCENT // 100 // max(1, tenants)
 
 
-def check_limit(name: str, held: int, size: int, labels: Mapping[str, str], *, for_backup: bool = False) -> None:
-    """Raise SnapshotSpaceFull if the snapshots of the PVC, volume or directory `name` have reached their limit.
+def is_backup_exempt(snapshot_labels: Iterable[Mapping[str, str]]) -> bool:
+    """Return whether a backup's snapshot is exempt from all limits, given the labels of its source's snapshots.
 
-    With `for_backup`, the limit is higher by `size`, which is the most by which overwriting can exceed it. A backup
-    deletes its snapshot when it ends, so it is refused only if unfinished backups accumulate.
+    Local snapshots must not prevent a backup. But each unfinished backup can hold as much as the size of its source, so
+    a tenant who starts many of them gets only the first few for free.
     """
+    return sum(TASK_LABEL in labels or RESERVED_LABEL in labels for labels in snapshot_labels) < _EXEMPT_BACKUPS
+
+
+def check_limit(name: str, held: int, size: int, labels: Mapping[str, str]) -> None:
+    """Raise SnapshotSpaceFull if the snapshots of the PVC, volume or directory `name` have reached their limit."""
     limit = limit_of(size, labels)
-    if held >= limit + (size if for_backup else 0):
+    if held >= limit:
         raise SnapshotSpaceFull(
-            f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, and {PARAMETER} "
+            f"{LIMIT_REACHED}: the snapshots of {name} hold {format_size(held)}, and {PARAMETER} "
             f"allows {format_size(limit)} for its size of {format_size(size)}",
             where=name,
             todo="Delete some of its snapshots and the clones that were made from them, or expand it. "

@@ -30,8 +30,9 @@ from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.protocol.model import Slice, SliceObjects
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
+from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
-from curve_storage.snapshotclone.steps import context, directory_reader, task_run
+from curve_storage.snapshotclone.steps import directory_reader, task_run
 from curve_storage.snapshotclone.steps import packs as pack_writing
 from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format, page_grouper
 from curve_storage.snapshotclone.store.directory_format import Extent, ItemEncoder
@@ -403,7 +404,7 @@ async def test_working_backup_gives_way_before_its_snapshot_gets_writes_refused(
 @simulated
 async def test_only_temporary_snapshots_without_a_task_expire(admin: FilesAdministrator) -> None:
     await admin.take_snapshot("kept")
-    await admin.take_snapshot("orphaned", {context.TASK_LABEL: "lost"})
+    await admin.take_snapshot("orphaned", {TASK_LABEL: "lost"})
     admin.bucket.full = True
     backup = await admin.start_backup("one")
     await admin.service.runner.expire(0)

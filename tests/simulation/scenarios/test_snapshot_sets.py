@@ -18,9 +18,10 @@ from curve_csi.snapshots import barrier, claims
 from curve_csi.snapshots.catalog import SnapshotCalls
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_kube.objects.decoding import from_manifest
-from curve_storage.client.backups import RESERVED_LABEL, reserved_name
+from curve_storage.client.backups import reserved_name
 from curve_storage.errors import Aborted, SnapshotSpaceFull
 from curve_storage.model import snapshot_space
+from curve_storage.model.snapshot_space import RESERVED_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.api.service import BackupsService
 from curve_storage.snapshotclone.steps import context

@@ -22,6 +22,7 @@ from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import SnapshotRecord
 from curve_storage.mds.volumes.opening import OpenedVolume
 from curve_storage.model.holder import NodeHolder
+from curve_storage.model.standby import POINT_LABEL
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
@@ -86,6 +87,8 @@ async def test_number_of_snapshots_is_limited(pooled: MiniCluster, volume: int, 
     await take(pooled, volume)
     with pytest.raises(FailedPrecondition, match="maximum of 1"):
         await take(pooled, volume, name="more")
+    await pooled.term.snapshots.create([volume], "backup", timeout=1, for_backup=True)
+    await pooled.term.snapshots.create([volume], "point", timeout=1, labels={POINT_LABEL: "1"})
 
 
 async def test_failed_snapshot_is_withdrawn_by_the_next_leader(pooled: MiniCluster, volume: int) -> None:

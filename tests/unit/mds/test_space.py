@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -15,7 +16,8 @@ from curve_storage.mds.state.records import DELETING, SnapshotRecord
 from curve_storage.mds.view import trash
 from curve_storage.mds.view.ledger import SpaceLedger
 from curve_storage.mds.view.reports import DiskState
-from curve_storage.model.snapshot_space import PARAMETER
+from curve_storage.model.snapshot_space import LIMIT_REACHED, PARAMETER, RESERVED_LABEL, TASK_LABEL
+from curve_storage.model.standby import POINT_LABEL
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, TiB
 from curve_storage.wire.messages import MessageType
@@ -138,15 +140,18 @@ async def test_snapshot_is_refused_at_the_limit_but_can_still_be_restored(pool: 
     await pool.snapshot("a-data", "next")
 
 
-async def test_backup_is_taken_at_the_limit_unless_backups_pile_up(pool: Pool) -> None:
+async def test_backups_are_taken_far_beyond_the_limit_unless_they_pile_up(pool: Pool) -> None:
     await pool.create("a-data", 10, 10)
-    await pool.create("b-data", 70)
     await pool.snapshot("a-data")
-    await pool.stores("a-data", 10, held=29)
-    await pool.term.snapshots.create([pool.id("a-data")], "first", timeout=1, for_backup=True)
-    await pool.stores("a-data", 10, held=30)
-    with pytest.raises(SnapshotSpaceFull):
-        await pool.term.snapshots.create([pool.id("a-data")], "second", timeout=1, for_backup=True)
+    await pool.stores("a-data", 10, held=60)
+    back_up = partial(pool.term.snapshots.create, [pool.id("a-data")], timeout=1, for_backup=True)
+    first = await back_up("first", labels={TASK_LABEL: "1"})
+    await back_up("second", labels={RESERVED_LABEL: "true"})
+    with pytest.raises(SnapshotSpaceFull, match=LIMIT_REACHED):
+        await back_up("third")
+    await pool.term.snapshots.create([pool.id("a-data")], "point", timeout=1, labels={POINT_LABEL: "1"})
+    await pool.term.snapshots.delete(first)
+    await back_up("third")
 
 
 async def test_snapshots_stop_before_they_take_the_space_that_a_neighbour_was_promised(pool: Pool) -> None:

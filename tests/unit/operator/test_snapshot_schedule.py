@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from datetime import datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -19,9 +20,15 @@ from curve_operator.api.snapshot_schedule import LabelSelector
 from curve_operator.controllers.snapshot_schedule import kube_objects, plan, reconcile, retention
 from curve_operator.controllers.snapshot_schedule.observed import Claim, Observed, SnapshotClass
 from curve_operator.controllers.snapshot_schedule.plan import SchedulePlan
-from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot, parse_snapshot, timestamp
+from curve_operator.controllers.snapshot_schedule.retention import (
+    MadeRoom,
+    ScheduledSnapshot,
+    parse_snapshot,
+    timestamp,
+)
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 from curve_storage.errors import InvalidArgument
+from curve_storage.model.snapshot_space import LIMIT_REACHED
 from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
 from tests.support.fake_api_server import FakeApiServer
 from tests.support.kube_objects import decoded
@@ -48,7 +55,12 @@ def planned(today: int, last_run: int, *snapshots: ScheduledSnapshot, claims: st
         "status": {"lastScheduleTime": night(last_run)} if last_run else {},
     }
     name = spec.get("volumeSnapshotClassName", "curve-snapshot")
-    observed = Observed({name: SnapshotClass()}, [Claim(each, each, name, True) for each in claims], snapshots, "ab")
+    observed = Observed(
+        {name: SnapshotClass(local=name == "curve-snapshot")},
+        [Claim(each, each, name, True) for each in claims],
+        snapshots,
+        "ab",
+    )
     return plan.plan_schedule(
         from_manifest(CurveSnapshotSchedule, resource), observed, at(night(today)).replace(hour=12)
     )
@@ -85,6 +97,37 @@ def test_failures_are_reported_and_replaced_without_displacing_ready_snapshots()
     result = planned(6, 5, taken(2), taken(3), taken(4, error="old"), taken(5, error="the bucket is full"))
     assert (created(result), result.delete, result.status.phase) == ([("a", night(6))], ["a4"], "Failing")
     assert result.status.message == "VolumeSnapshot a5 is not ready: the bucket is full"
+
+
+@pytest.mark.parametrize(
+    ("made_room", "deleted"),
+    [
+        ("", ["a2"]),
+        ("1/5/2027-01-07T11:55:00Z", []),
+        ("1/5/2027-01-07T11:54:00Z", ["a2", "a3"]),
+        ("4/5/2027-01-07T11:54:00Z", ["a2", "a3", "a4", "a5"]),
+        ("forged", ["a2"]),
+    ],
+)
+def test_refusal_at_the_limit_deletes_ever_more_of_the_oldest_snapshots(made_room: str, deleted: list[str]) -> None:
+    refused = replace(
+        taken(7, error=f"rpc error: {LIMIT_REACHED}: they hold 2 GiB"), made_room=MadeRoom.parse(made_room)
+    )
+    result = planned(7, 7, *map(taken, range(2, 7)), refused, taken(2, "b"), taken(7, "b"), claims="ab", keep=24)
+    assert result.delete == deleted
+    assert result.made_room == (
+        {"a7": MadeRoom(len(deleted), 5 - len(deleted), "2027-01-07T12:00:00Z")} if deleted else {}
+    )
+
+
+def test_schedule_stays_below_the_limit_while_it_has_the_snapshot_that_was_refused() -> None:
+    once_refused = replace(taken(4), made_room=MadeRoom(1, 2, night(4)))
+    assert planned(5, 5, taken(3), once_refused, taken(5), keep=24).delete == ["a3"]
+
+
+def test_refusal_at_the_limit_deletes_no_backup() -> None:
+    history = [replace(each, class_name="backup") for each in (taken(2), taken(3), taken(4, error=LIMIT_REACHED))]
+    assert planned(4, 4, *history, volumeSnapshotClassName="backup").delete == []
 
 
 def test_claim_with_an_unfinished_backup_is_skipped() -> None:

@@ -17,8 +17,8 @@ from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_csi.snapshots import claims
 from curve_csi.spec.labels import CREATOR_LABEL
 from curve_kube.objects.meta import ObjectMeta
-from curve_storage.client.backups import RESERVED_LABEL
 from curve_storage.errors import CurveError, NotFound
+from curve_storage.model.snapshot_space import RESERVED_LABEL
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.telemetry import logs

@@ -21,7 +21,7 @@ from curve_operator.api.snapshot_schedule import LabelSelector, ScheduleSpec, Sc
 from curve_operator.api.stored_status import read_status
 from curve_operator.controllers.snapshot_schedule import retention, runs
 from curve_operator.controllers.snapshot_schedule.observed import Claim, Observed
-from curve_operator.controllers.snapshot_schedule.retention import Ages, ScheduledSnapshot, timestamp
+from curve_operator.controllers.snapshot_schedule.retention import Ages, MadeRoom, ScheduledSnapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 
 MAX_LOCAL_KEEP = 200
@@ -38,13 +38,14 @@ class SchedulePlan:
     """The VolumeSnapshots that a schedule must create, delete or annotate, and its status once that has succeeded.
 
     `mark` has, by the name of a VolumeSnapshot, the new value of the annotation that records when its PVC was found to
-    be gone. None removes the annotation.
+    be gone. None removes the annotation. `made_room` has the same for `retention.ANNOTATION_MADE_ROOM`.
     """
 
     status: ScheduleStatus
     create: list[Manifest] = field(default_factory=list)
     delete: list[str] = field(default_factory=list)
     mark: dict[str, str | None] = field(default_factory=dict)
+    made_room: dict[str, MadeRoom] = field(default_factory=dict)
 
 
 def selector_query(selector: LabelSelector | None) -> Selector:
@@ -77,7 +78,9 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     newest = [histories[claim.volume][-1] for claim in observed.claims if claim.volume in histories]
 
     status, create = _plan_run(resource, status, observed, newest, due=due, ages=ages)
-    delete, note = _apply_minimum_age(_find_expired(spec, observed, histories, ages), observed, ages)
+    local = (each for each in newest if observed.classes[each.class_name].local)
+    made_room = {each.name: room for each in local if (room := retention.make_room(histories[each.volume], ages))}
+    delete, note = _apply_minimum_age(_find_expired(spec, observed, histories, made_room, ages), observed, ages)
     problems = [*_find_problems(spec, observed, newest, status.last_schedule_time)]
     summary = {
         "phase": "Failing" if problems else "Active",
@@ -86,7 +89,8 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
         "ages_restart_time": last_jump or None,
         "deleted_claims": sum(volume not in observed.bound for volume in histories),
     }
-    return SchedulePlan(status.model_copy(update=summary), create, delete, _plan_marks(observed, histories, ages))
+    marks = _plan_marks(observed, histories, ages)
+    return SchedulePlan(status.model_copy(update=summary), create, delete, marks, made_room)
 
 
 def _plan_run(
@@ -194,7 +198,9 @@ def _plan_marks(observed: Observed, histories: Histories, ages: Ages) -> dict[st
     return mark
 
 
-def _find_expired(spec: ScheduleSpec, observed: Observed, histories: Histories, ages: Ages) -> list[ScheduledSnapshot]:
+def _find_expired(
+    spec: ScheduleSpec, observed: Observed, histories: Histories, made_room: Mapping[str, MadeRoom], ages: Ages
+) -> list[ScheduledSnapshot]:
     """Return the snapshots beyond the number to keep, and all of a PVC that has been gone for `keepDeletedDays`."""
     expired: list[ScheduledSnapshot] = []
     keep = {claim.volume: _keep(spec, observed, claim) for claim in observed.claims}
@@ -203,7 +209,11 @@ def _find_expired(spec: ScheduleSpec, observed: Observed, histories: Histories, 
         if gone_since and ages.has_reached(gone_since, spec.keep_deleted_days):
             expired += history
         else:
-            expired += retention.find_surplus(history, keep.get(volume, spec.keep))
+            # The lower number applies for as long as the refused snapshot exists. Otherwise every run would be refused
+            # at first, and the PVC would never be snapshotted at the same instant as the others.
+            rooms = (made_room.get(each.name, each.made_room) for each in history)
+            limits = [room.kept for room in rooms if room and observed.classes[history[-1].class_name].local]
+            expired += retention.find_surplus(history, min([keep.get(volume, spec.keep), *limits]))
     return expired
 
 

@@ -127,7 +127,11 @@ async def _reconcile(
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
     # New snapshots come first, because the driver waits only briefly for those that it must take at one instant.
     creation_error = await attempt_all([partial(_create, kube, each) for each in planned.create])
-    upkeep = [partial(_mark, kube, namespace, name, deleted) for name, deleted in planned.mark.items()]
+    annotate = partial(_annotate, kube, namespace)
+    upkeep = [partial(annotate, name, retention.ANNOTATION_VOLUME_DELETED, at) for name, at in planned.mark.items()]
+    upkeep += [
+        partial(annotate, name, retention.ANNOTATION_MADE_ROOM, str(each)) for name, each in planned.made_room.items()
+    ]
     expired = set(planned.delete)
     upkeep += [partial(_expire, kube, namespace, each, observed) for each in observed.snapshots if each.name in expired]
     if _must_record_keep_days(resource, spec, before=before, after=planned.status):
@@ -204,9 +208,9 @@ async def _create(kube: KubeClient, manifest: Manifest) -> None:
     SCHEDULED_SNAPSHOTS.inc()
 
 
-async def _mark(kube: KubeClient, namespace: str, name: str, deleted: str | None) -> None:
-    """Record on a VolumeSnapshot when its PVC was found to be gone. None removes that annotation."""
-    change = {"metadata": {"annotations": {retention.ANNOTATION_VOLUME_DELETED: deleted}}}
+async def _annotate(kube: KubeClient, namespace: str, name: str, annotation: str, value: str | None) -> None:
+    """Set an annotation of a VolumeSnapshot. None removes it."""
+    change = {"metadata": {"annotations": {annotation: value}}}
     with suppress(NotFound):
         await kube.patch(VolumeSnapshot, name, namespace, change)
 

@@ -10,23 +10,46 @@ and becomes ready only when its upload has finished.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from curve_kube.objects.snapshots import VolumeSnapshot
 from curve_operator import names
+from curve_storage.model.snapshot_space import LIMIT_REACHED
 from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
 
 ANNOTATION_RUN = f"{names.GROUP}/scheduled-at"
 ANNOTATION_VOLUME = f"{names.GROUP}/persistent-volume"
 ANNOTATION_VOLUME_DELETED = f"{names.GROUP}/volume-deleted-at"
 """On the newest VolumeSnapshot of a history, when the schedule noticed that its PVC was gone."""
+ANNOTATION_MADE_ROOM = f"{names.GROUP}/made-room"
+"""A `MadeRoom`, on a VolumeSnapshot that a limit has refused."""
+_MAKE_ROOM_INTERVAL = timedelta(minutes=6)
+"""Kubernetes retries a refused snapshot at least every five minutes, so an older refusal has been repeated."""
 CLOCK_TOLERANCE = timedelta(minutes=10)
 """How far a time may lie in the future, because the clocks of two nodes differ."""
 MAX_VALUE_LENGTH = 253
 """Names and annotations are cut off here, because a tenant can make them large enough to exhaust the memory."""
 MAX_MESSAGE_LENGTH = 2000
+
+
+@dataclass(frozen=True)
+class MadeRoom:
+    """How many snapshots of a volume were last `deleted` at its limit, how many were `kept`, and when."""
+
+    deleted: int
+    kept: int
+    time: str
+
+    def __str__(self) -> str:
+        return f"{self.deleted}/{self.kept}/{self.time}"
+
+    @classmethod
+    def parse(cls, text: str) -> MadeRoom | None:
+        match = re.fullmatch("([1-9][0-9]{0,4})/([1-9][0-9]{0,4})/(.{20})", text)
+        return cls(int(match[1]), int(match[2]), match[3]) if match else None
 
 
 @dataclass(frozen=True, order=True)
@@ -40,6 +63,7 @@ class ScheduledSnapshot:
         taken: The instant whose data it holds, or "" until that is fixed. A backup may still be uploading.
         set_key: Equal for the snapshots that should have been taken at one instant, and otherwise "".
         content: The name of its VolumeSnapshotContent.
+        made_room: Which older snapshots were deleted because a limit refused this one.
     """
 
     run: str
@@ -53,6 +77,7 @@ class ScheduledSnapshot:
     set_key: str = ""
     volume_deleted: str = ""
     content: str = ""
+    made_room: MadeRoom | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
@@ -121,6 +146,7 @@ def parse_snapshot(item: VolumeSnapshot) -> ScheduledSnapshot | None:
         volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, "")[:MAX_VALUE_LENGTH],
         # The name in the status could refer to the content of another snapshot.
         content=f"snapcontent-{item.uid}",
+        made_room=MadeRoom.parse(annotations.get(ANNOTATION_MADE_ROOM, "")),
     )
 
 
@@ -137,3 +163,20 @@ def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[Schedu
     # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
     uploading = next((each for each in newer if each.taken), None)
     return ready[:-keep] + [each for each in history[:-1] if each.error and each != uploading]
+
+
+def make_room(history: Sequence[ScheduledSnapshot], ages: Ages) -> MadeRoom | None:
+    """Return how many local snapshots of one volume must go now because a limit refuses its newest one, if any.
+
+    It is unknown how much space each holds, so one is deleted at first, and twice as many after each further refusal.
+    The newest ready one stays.
+    """
+    refused = history[-1]
+    ready = sum(each.ready for each in history)
+    if LIMIT_REACHED not in refused.error or ready < 2:
+        return None
+    earlier = refused.made_room
+    if earlier and earlier.time > timestamp(ages.now - _MAKE_ROOM_INTERVAL) and not ages.is_future(earlier.time):
+        return None
+    deleted = min(2 * earlier.deleted if earlier else 1, ready - 1)
+    return MadeRoom(deleted=deleted, kept=ready - deleted, time=timestamp(ages.now))

@@ -11,8 +11,9 @@ import errno
 import os
 
 from curve_storage.errors import SnapshotSpaceFull
+from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.requests.snapshots import GetSnapshotSpace
+from curve_storage.fs.protocol.requests.snapshots import GetSnapshotSpace, SnapshotSpaceReply
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry import claims
 from curve_storage.units import format_size
@@ -25,19 +26,27 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
     A directory that has just been deleted passes, because taking the snapshot then reports that. Raises CurveError if
     the metaserver cannot be queried.
 
-    With `for_backup`, only the first limit applies, raised by the directory's size. A backup deletes its snapshot
-    again, so it is refused only if unfinished backups accumulate.
+    With `for_backup`, the limits apply only if several backups of the directory are unfinished.
     """
     space = await metadata.query(quota_dir, GetSnapshotSpace(quota_dir), expected=(errno.ENOENT,))
+    try:
+        _check_limits(space, filesystem)
+    except SnapshotSpaceFull:
+        if not for_backup or space.directory is None:
+            raise
+        own = [each for each in await snapshot_list.list_all(metadata) if each.source == space.directory.name]
+        if not snapshot_space.is_backup_exempt(each.labels for each in own):
+            raise
+
+
+def _check_limits(space: SnapshotSpaceReply, filesystem: str) -> None:
     if (directory := space.directory) is None:
         return
     name = directory.labels.get(claims.CLAIM_LABEL) or f"{filesystem}/{os.fsdecode(directory.name)}"
     if directory.usage.max_bytes:
         # `inherited` is what snapshots hold of a deleted directory of which this one is a clone.
-        held = space.held if for_backup else space.held + space.inherited
-        snapshot_space.check_limit(name, held, directory.usage.max_bytes, directory.labels, for_backup=for_backup)
-    if for_backup:
-        return
+        held = space.held + space.inherited
+        snapshot_space.check_limit(name, held, directory.usage.max_bytes, directory.labels)
     # Without this limit, deleting and recreating a PVC would reset its held bytes while its snapshots remain.
     if space.deleted_limit is not None and space.held_by_deleted > space.deleted_limit:
         raise SnapshotSpaceFull(
@@ -57,7 +66,7 @@ async def check(metadata: MetadataClient, filesystem: str, quota_dir: int, *, fo
     expected = space.held + min(space.held, space.unshared)
     if space.store_room is not None and expected > space.store_room:
         raise SnapshotSpaceFull(
-            f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(space.held)}, and may hold "
+            f"{snapshot_space.LIMIT_REACHED}: the snapshots of {name} hold {format_size(space.held)}, and may hold "
             f"{format_size(expected)} with another one. The object store has left only {format_size(space.store_room)} "
             "for all PVCs",
             where=name,

@@ -66,7 +66,7 @@ async def create(
 ) -> Snapshot:
     """Take a snapshot of the quota directory `source`, or with None of the file system. An existing one is returned.
 
-    With `for_backup`, a higher limit applies to the space that snapshots hold; see `snapshot_space.check_limit`.
+    With `for_backup`, it is normally exempt from the limits on space; see `snapshot_space.is_backup_exempt`.
 
     Raises:
         SnapshotSpaceFull: The quota directory's snapshots hold too much, or a metaserver has no room for another one.

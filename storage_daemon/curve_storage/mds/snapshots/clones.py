@@ -106,7 +106,7 @@ class Clones:
         # Cloning the present contents takes a snapshot. The node's cache is flushed for it before the source is locked,
         # because the flushed writes may need that lock to allocate segments. The snapshot is taken even if the flush
         # fails, and records the outcome as `flushed`.
-        flushed = not sn and await self._snapshots.prepare(volume)
+        flushed = not sn and await self._snapshots.prepare(volume, labels={})
         try:
             # The source's lock keeps the snapshot from being deleted until the clone's record refers to it.
             async with self._context.locks.hold(volume):

@@ -34,7 +34,7 @@ class SnapshotLimits:
         self._space = space
         self._meter = meter
 
-    async def check(self, entry: EntryRecord, *, for_backup: bool = False) -> None:
+    async def check(self, entry: EntryRecord) -> None:
         """Raise SnapshotSpaceFull if a volume's snapshots hold too much for another one to be taken.
 
         This also frees space. Once the volume holds half of its limit, its tenant's clones in the trash are purged if
@@ -57,11 +57,9 @@ class SnapshotLimits:
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
         name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
-        snapshot_space.check_limit(name, held, entry.size, entry.labels, for_backup=for_backup)
-        # A backup deletes its snapshot when it ends, so the two checks below do not apply to it.
-        if not for_backup:
-            self._check_deleted_volumes(entry, name)
-            self._check_pool(entry, name, own)
+        snapshot_space.check_limit(name, held, entry.size, entry.labels)
+        self._check_deleted_volumes(entry, name)
+        self._check_pool(entry, name, own)
 
     def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
         """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
@@ -87,7 +85,7 @@ class SnapshotLimits:
         """
         if held and held > (left := self._space.unprovisioned_bytes(entry.pool)):
             raise SnapshotSpaceFull(
-                f"cannot take a snapshot or clone: the snapshots of {name} hold {format_size(held)}, which is more "
+                f"{snapshot_space.LIMIT_REACHED}: the snapshots of {name} hold {format_size(held)}, which is more "
                 f"than the {format_size(left)} that pool {entry.pool} has left for all volumes",
                 where=name,
                 todo="Delete some of its snapshots and their clones, add chunkservers, or raise over_provisioning",

@@ -40,17 +40,12 @@ from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
-from curve_storage.model import standby
+from curve_storage.model import snapshot_space, standby
 from curve_storage.model.holder import ReplicationHolder, describe_holder
 from curve_storage.untrusted import shell_word
 
 MAX_SNAPSHOTS_PER_VOLUME = 250
-_FAILOVER_SNAPSHOTS = 4
-"""How many more snapshots a replication may take of a standby volume, so that the limit cannot block a failover.
-
-It needs four: a final point, a diverged snapshot, a received point and one to revert. A *point* is a replicated state
-of the volume, and a *diverged* snapshot keeps the writes that a forced failover has abandoned.
-"""
+"""Backups and replications may exceed this by the few snapshots that they need."""
 MAX_GROUP_SIZE = 32
 """The records of a group and of its volumes must fit into one etcd transaction."""
 _DELETE_TIMEOUT_SECONDS = 1.0
@@ -143,15 +138,16 @@ class Snapshots:
         unique_name = unique_name or bool(group_name)
         if existing := self._find_existing(volumes, name, group_name, unique_name):
             return existing
+        labels = labels or {}
         if holder:
-            # A failover needs snapshots, so no limit on space may refuse them. A replication caches no writes.
+            # A replication caches no writes.
             flushed = [True] * len(volumes)
         else:
             flushed = await gather_all(
-                [self.prepare(volume, skip_flush=skip_flush, for_backup=for_backup) for volume in volumes]
+                [self.prepare(each, labels, skip_flush=skip_flush, for_backup=for_backup) for each in volumes]
             )
         drafts = [
-            SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels or {})
+            SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels)
             for volume, done in zip(volumes, flushed, strict=True)
         ]
         # The flushes ran without the locks, so an equal request may have finished meanwhile.
@@ -159,7 +155,7 @@ class Snapshots:
             if existing := self._find_existing(volumes, name, group_name, unique_name):
                 return existing
             with self._claim_name(name) if unique_name else nullcontext():
-                return await self.take(drafts, timeout, holder)
+                return await self.take(drafts, timeout, holder, for_backup=for_backup)
 
     @contextmanager
     def _claim_name(self, name: str) -> Iterator[None]:
@@ -187,7 +183,7 @@ class Snapshots:
 
         async def draft(volume: int) -> SnapshotRecord | None:
             try:
-                flushed = await self.prepare(volume, for_backup=for_backup)
+                flushed = await self.prepare(volume, labels, for_backup=for_backup)
             except (NotFound, FailedPrecondition, SnapshotSpaceFull, Unavailable):
                 return None
             return SnapshotRecord(volume=volume, name=names[volume], flushed=flushed, labels=labels)
@@ -195,7 +191,7 @@ class Snapshots:
         drafts = await gather_all([draft(volume) for volume in sorted(names)])
         async with self._context.locks.hold(*names):
             missing = [each for each in drafts if each and not self.select([each.volume], name=each.name)]
-            return await self.take(missing, timeout) if missing else []
+            return await self.take(missing, timeout, for_backup=for_backup) if missing else []
 
     def _find_existing(self, volumes: Sequence[int], name: str, group: str, unique_name: bool) -> list[SnapshotRecord]:
         """Return the snapshots of an earlier, equal request. Raise AlreadyExists if others have the name."""
@@ -210,15 +206,20 @@ class Snapshots:
             )
         return sorted(found, key=lambda each: volumes.index(each.volume))
 
-    async def prepare(self, volume: int, *, skip_flush: bool = False, for_backup: bool = False) -> bool:
-        """Prepare a snapshot: check the volume's limits, and ask its node to flush cached writes.
+    async def prepare(
+        self, volume: int, labels: Mapping[str, str], *, skip_flush: bool = False, for_backup: bool = False
+    ) -> bool:
+        """Prepare a snapshot with these labels: check the volume's limits, and ask its node to flush cached writes.
 
         Return whether no earlier write can still be in a cache. The snapshot is taken either way, and records this as
-        `flushed`. With `for_backup`, fewer limits on space apply, because a backup deletes its snapshot when it ends.
+        `flushed`.
         """
-        # The volume is not locked, and may change while its space is measured, so it is checked again afterwards.
-        await self._limits.check(self._check_ready(volume), for_backup=for_backup)
         entry = self._check_ready(volume)
+        if not self._is_exempt(volume, labels, for_backup=for_backup):
+            self._check_count(volume)
+            await self._limits.check(entry)
+            # The volume is not locked, and may have changed while its space was measured.
+            entry = self._check_ready(volume)
         # Without a writer, and without an attachment that permits one, there is no cache to flush.
         if not self._sessions.live_writers(volume) and (entry.read_only_attach or entry.holder is None):
             return True
@@ -246,18 +247,37 @@ class Snapshots:
                 where=where,
                 todo=f"Retry when the restore has finished. To see its progress: curve volume show {shell_word(where)}",
             )
-        if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME + (_FAILOVER_SNAPSHOTS if holder else 0):
+        return entry
+
+    def _is_exempt(self, volume: int, labels: Mapping[str, str], *, for_backup: bool) -> bool:
+        """Return whether no limit applies to a new snapshot, because it serves a copy outside the cluster."""
+        # A volume belongs to at most one replication, which keeps only a few points.
+        if standby.POINT_LABEL in labels:
+            return True
+        return for_backup and snapshot_space.is_backup_exempt(each.labels for each in self.select([volume]))
+
+    def _check_count(self, volume: int) -> None:
+        if self._tables.count_snapshots(volume) >= MAX_SNAPSHOTS_PER_VOLUME:
+            where = self._tables.path(self._namespace.find_volume("", volume))
             raise FailedPrecondition(
-                f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",
+                f"{snapshot_space.LIMIT_REACHED}: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",
                 where=where,
                 todo=f"Delete some of them. To list them: curve snapshot list {shell_word(where)}",
             )
-        return entry
 
     async def take(
-        self, drafts: Sequence[SnapshotRecord], timeout: float, holder: ReplicationHolder | None = None
+        self,
+        drafts: Sequence[SnapshotRecord],
+        timeout: float,
+        holder: ReplicationHolder | None = None,
+        *,
+        for_backup: bool = False,
     ) -> list[SnapshotRecord]:
         """Take the snapshots that `drafts` describe, and return their records. The caller holds the volumes' locks."""
+        # No limit may refuse the snapshots of a standby, because a failover needs them.
+        for draft in drafts:
+            if not holder and not self._is_exempt(draft.volume, draft.labels, for_backup=for_backup):
+                self._check_count(draft.volume)
         return await self._taker.take(drafts, timeout, partial(self._check_ready, holder=holder))
 
     # ---- Deletion

@@ -240,8 +240,6 @@ class LocalVolumes:
             group=True,
             # The nodes are not asked to flush their caches, so the snapshots are like the state after a power failure.
             skip_flush=True,
-            # This exempts the snapshots from the limit on the space that snapshots may hold.
-            for_backup=True,
             labels=labels,
             holder=self.encode_holder(content),
         )

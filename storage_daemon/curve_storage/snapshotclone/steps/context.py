@@ -17,11 +17,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from weakref import WeakValueDictionary
 
-from curve_storage.client.backups import RESERVED_LABEL
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.crypto.encryption import KeyWrapper, Sealer
 from curve_storage.errors import NoBackupStore, NotFound, Unavailable
+from curve_storage.model.snapshot_space import RESERVED_LABEL, TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.state.tasks import TaskTable
@@ -31,8 +31,6 @@ from curve_storage.snapshotclone.store.backup_reader import PageCache
 from curve_storage.snapshotclone.store.format import Index
 from curve_storage.snapshotclone.store.repository import Repository
 
-TASK_LABEL = "snapshotclone.task"
-"""The label that marks a temporary snapshot. Its value is the ID of the task."""
 RESERVATION_SECONDS = 3600.0
 """How long a snapshot that the CSI driver has taken in advance for a backup is kept if that backup never starts."""
 IO_TIMEOUT_SECONDS = 60.0

@@ -43,10 +43,11 @@ from curve_storage.fs.protocol.model import OBJECT_SIZE, ROOT_INO
 from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
 from curve_storage.fs.snapshots import capture, catalog, object_copier, restore
+from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import filesystems_pb2
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import backup_steps
-from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TermContext
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, declared_tree
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader

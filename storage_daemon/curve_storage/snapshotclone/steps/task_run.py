@@ -24,9 +24,10 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.errors import CurveError
+from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.state.tasks import Task, TaskError
-from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TASK_LABEL, TermContext
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.slots import HeldSlot, TransferState
 from curve_storage.telemetry import logs, metrics
 

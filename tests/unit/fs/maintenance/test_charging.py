@@ -267,7 +267,10 @@ async def test_deleted_source_counts_towards_the_limit_of_its_clone(trees: Trees
     await trees.write("b/file", 2 * BLOCK)
     with pytest.raises(SnapshotSpaceFull, match="shop/b hold"):
         await capture.create(trees.session, "2", "b")
-    await capture.create(trees.session, "backup", "b", for_backup=True)
+    for name in ("first", "second"):
+        await capture.create(trees.session, name, "b", {snapshot_space.TASK_LABEL: name}, for_backup=True)
+    with pytest.raises(SnapshotSpaceFull):
+        await capture.create(trees.session, "third", "b", for_backup=True)
 
 
 @pytest.mark.parametrize("kind", ["writes", "names", "names in the trash", "preallocation"])
