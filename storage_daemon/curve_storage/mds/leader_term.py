@@ -165,7 +165,9 @@ class LeaderTerm:
         self.flushes = Flushes(self.context.rng)
         self.meter = usage.SpaceMeter(self.context, self.pools, self.space, caller)
         limits = SnapshotLimits(self.context, self.space, self.meter)
-        self.snapshots = Snapshots(self.context, self.namespace, self.sessions, cuts, self.facts, self.flushes, limits)
+        self.snapshots = Snapshots(
+            self.context, self.namespace, self.sessions, cuts, self.facts, self.flushes, limits, self.instant_restores
+        )
         pending_clones = PendingClones(self.context, caller, self.attachments, self.allocations, cuts, self.facts)
         self.clones = Clones(
             self.context, self.pools, self.space, self.namespace, self.facts, self.snapshots, pending_clones

@@ -6,6 +6,8 @@ write of that copy. In each request, `group` is the Raft group that stores the c
 The chunks of such a volume are allocated with all blocks *unrestored*. Reading an unrestored block fails with
 NotRestored. A write, a discard or a fill ends that state permanently, and a fill changes no other block. Requests can
 therefore be repeated and delayed, and need no fencing.
+
+A block that a snapshot includes stays unrestored for that snapshot and its clones, until the fill arrives.
 """
 
 from __future__ import annotations

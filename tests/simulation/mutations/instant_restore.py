@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
-from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
+from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
+from curve_storage.mds.volumes.instant_restores import InstantRestores
 from tests.simulation.mutations.registry import INSTANT_RESTORE, mutation
 
 
@@ -13,8 +16,8 @@ from tests.simulation.mutations.registry import INSTANT_RESTORE, mutation
 def fill_overwrites_newer_blocks(patch: pytest.MonkeyPatch) -> None:
     mark = AllocationTable.mark_restored
 
-    def mark_all(self: AllocationTable, chunk: int, offset: int, length: int) -> int:
-        return mark(self, chunk, offset, length) | mask_of(offset, length)
+    def mark_all(self: AllocationTable, chunk: int, changed: int) -> int:
+        return mark(self, chunk, changed) | changed
 
     patch.setattr(AllocationTable, "mark_restored", mark_all)
 
@@ -28,3 +31,18 @@ def unrestored_blocks_are_readable(patch: pytest.MonkeyPatch) -> None:
 def checkpoint_lacks_unrestored_blocks(patch: pytest.MonkeyPatch) -> None:
     dump = AllocationTable.dump
     patch.setattr(AllocationTable, "dump", lambda self: dump(self) | {"restored": {}})
+
+
+@mutation("A write after a snapshot keeps the backup's data from reaching that snapshot", INSTANT_RESTORE, "snapshots")
+def write_to_a_layer_ends_the_restore_of_its_block(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LayerTable, "changes_base", lambda *_: True)
+
+
+@mutation("Data from the backup replaces blocks that were merged from a layer", INSTANT_RESTORE, "merges")
+def fill_overwrites_merged_blocks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LayerTable, "merges_into_base", lambda *_: 0)
+
+
+@mutation("A snapshot lacks the segments that its volume's restore has not reached", INSTANT_RESTORE, "snapshots")
+def snapshot_lacks_unallocated_segments(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(InstantRestores, "allocate_all", lambda *_: asyncio.sleep(0))

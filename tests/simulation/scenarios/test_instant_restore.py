@@ -122,10 +122,6 @@ async def test_only_reads_of_unrestored_data_wait_for_the_store(admin: Administr
     assert "the store does not serve" in (await describe(admin)).restore.problem
     assert (await begin_again(service, task)).id == task.id
 
-    with pytest.raises(FailedPrecondition, match="still being restored"):
-        await admin.snapshot("/new@early")
-    with pytest.raises(FailedPrecondition, match="still being restored"):
-        await admin.clone("/new", "/clone-of-new")
     with pytest.raises(FailedPrecondition, match="no longer be cancelled"):
         await service.manager.cancel(task.id)
     await admin.call(admin.mds.namespace.ExtendVolume, mds_pb2.ExtendVolumeRequest(volume=NEW, size=3 * GiB))
@@ -142,6 +138,90 @@ async def test_only_reads_of_unrestored_data_wait_for_the_store(admin: Administr
     await service.delete(backup)
     await service.restore(await service.back_up("/new"), "/again")
     await admin.expect({"/new": "wbc.", "/again": "wbc."})
+    await admin.check_nothing_leaks()
+
+
+async def snapshot_during_restore(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    await admin.write("/new", "w...")
+    await admin.snapshot("/new@first")
+    await admin.write("/new", ".x..")
+    await admin.clone("/new", "/clone")
+    await admin.write("/clone", "..y.")
+    await admin.call(admin.mds.snapshots.Flatten, mds_pb2.VolumeRef(path="/clone"))
+    await admin.snapshot("/new@second")
+    await admin.rollback("/new@first")
+    await admin.write("/new", "...z")
+    await asyncio.sleep(10)
+    # The restore must find the chunks to fill although the volume has others now.
+    await service.runner.redirect(task.id)
+    service.store.away = False
+    expected = {"/clone": "wxyd", "/new@first": "wbcd", "/new@second": "wxcd", "/new": "wbcz"}
+    await admin.expect(expected)
+    await service.finish(task.id)
+    await admin.settle()
+    await admin.expect(expected)
+    await admin.check_nothing_leaks()
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_snapshots_clones_and_rollbacks_get_the_data_that_arrives_after_them(encrypted: bool) -> None:
+    run_scenario(snapshot_during_restore, encrypted=encrypted)
+
+
+@simulated
+async def test_backup_and_clone_fetch_what_they_need_of_an_unfinished_restore(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abc.")
+    backup = await service.back_up("/v")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
+        await begin(service, backup)
+        # Every block that is still in the backup must be read, which takes long to simulate.
+        volume = await admin.open("/new")
+        await volume.discard(PIECE_BYTES, CHUNK_SIZE - PIECE_BYTES)
+        await volume.discard(CHUNK_SIZE + PIECE_BYTES, GiB - CHUNK_SIZE - PIECE_BYTES)
+        await volume.close()
+        await admin.write("/new", "w..z")
+        assert (await admin.clone("/new", "/clone")).restore.backup == backup
+        clone = await admin.open("/clone")
+        assert bytes(await clone.read(BLOCK_SIZE, BLOCK_SIZE)) == b"b" * BLOCK_SIZE
+        await service.restore(await service.back_up("/new"), "/again")
+        await admin.expect({"/again": "wbcz"})
+
+
+async def merge_during_restore(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    await admin.snapshot("/new@brief")
+    await admin.write("/new", "w...")
+    volume = await admin.open("/new")
+    await volume.discard(GiB, BLOCK_SIZE)
+    await volume.close()
+    await admin.delete("/new@brief")
+    await admin.until("the layers are merged", lambda: not admin.count_layers())
+    await asyncio.sleep(3)
+    await crash_all_chunkservers(admin)
+    service.store.away = False
+    await service.finish(task.id)
+    await admin.expect({"/new": "wbc."})
+
+
+def test_changes_outlast_the_deletion_of_a_snapshot_during_the_restore() -> None:
+    run_scenario(merge_during_restore)
+
+
+@simulated
+async def test_restore_continues_for_the_snapshot_of_a_purged_volume(admin: Administrator) -> None:
+    service, backup, task = await paused_restore(admin)
+    await admin.write("/new", "w...")
+    await admin.snapshot("/new@kept")
+    await admin.delete("/new", keep_snapshots=True)
+    await admin.settle()
+    service.store.away = False
+    await admin.expect({"/new@kept": "wbcd"})
+    await service.finish(task.id)
+    await service.delete(backup)
+    await admin.expect({"/new@kept": "wbcd"})
     await admin.check_nothing_leaks()
 
 
@@ -674,5 +754,7 @@ def test_no_crash_loses_a_write_or_a_discard() -> None:
 
 CHECKS = {
     "crashes": test_no_crash_loses_a_write_or_a_discard,
+    "snapshots": partial(run_scenario, snapshot_during_restore),
+    "merges": test_changes_outlast_the_deletion_of_a_snapshot_during_the_restore,
     "checkpoints": test_checkpoints_keep_the_unrestored_blocks,
 }

@@ -17,7 +17,6 @@ from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bit
 from curve_storage.block.chunkserver.handler_context import HandlerContext
 from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, prefetch_bases
 from curve_storage.errors import InvalidArgument
-from curve_storage.units import CHUNK_SIZE
 from curve_storage.wire.snapshots import (
     ChangedBlocksRequest,
     ChunkChanges,
@@ -39,8 +38,6 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
         # Read the headers of the chunk files ahead, so that `chunk_changes` does not block the event loop on them.
         await prefetch_bases(copyset, locate(copyset, chunk, request.volume, request.snapshot, ALL_BLOCKS))
         context.check_chunk(copyset, chunk, request.volume)
-        # A chunk that is still being restored from a backup lacks blocks, which must not be reported as unwritten.
-        copyset.allocations.check_restored(chunk, 0, CHUNK_SIZE)
         changes.append(chunk_changes(copyset, chunk, request.volume, request.base, request.snapshot))
     # Check last that both snapshots still exist. During the loop, a repair may have fetched blocks from a peer that had
     # already deleted one of them, which would make the result wrong. The barrier reveals such a deletion.

@@ -124,7 +124,7 @@ class ReadHandlers:
         if not self._context.check_chunk(copyset, meta.chunk, meta.volume, wait=False):
             return None
         if copyset.allocations.unrestored:
-            copyset.allocations.check_restored(meta.chunk, meta.offset, meta.length)
+            _check_restored(copyset, meta, meta.chunk, meta.offset, meta.length)
         try:
             if has_layers(copyset, meta):
                 return _read_view_cached(copyset, meta)
@@ -155,7 +155,7 @@ class ReadHandlers:
         await copyset.open_chunk(chunk)
         self._context.check_chunk(copyset, chunk, volume)
         if copyset.allocations.unrestored:
-            copyset.allocations.check_restored(chunk, offset, length)
+            _check_restored(copyset, meta, chunk, offset, length)
         data: Buffer
         if has_layers(copyset, meta):
             blocks = mask_of(offset, length)
@@ -206,7 +206,7 @@ class ReadHandlers:
 
     def _read_into(self, copyset: Copyset, meta: VectorMeta, chunk: int, offset: int, target: memoryview) -> bool:
         if copyset.allocations.unrestored:
-            copyset.allocations.check_restored(chunk, offset, len(target))
+            _check_restored(copyset, meta, chunk, offset, len(target))
         try:
             if has_layers(copyset, meta):
                 return read_view_into(copyset, chunk, meta.volume, _view(meta), offset, target)
@@ -266,6 +266,16 @@ def check_batch(extents: list[Extent]) -> int:
 def _view(meta: ChunkMeta | VectorMeta) -> int:
     """Return the snapshot that a read asks for, or PRESENT. A read sends the snapshot's number plus 1 as `sn`."""
     return meta.sn - 1 if meta.sn else PRESENT
+
+
+def _check_restored(copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int) -> None:
+    """Raise NotRestored if a read needs blocks that are still only in a backup, even those of a clone's source."""
+    blocks = mask_of(offset, length)
+    places = (
+        locate(copyset, chunk, meta.volume, _view(meta), blocks) if has_layers(copyset, meta) else [(chunk, blocks)]
+    )
+    for file, mask in places:
+        copyset.allocations.check_restored(file, mask)
 
 
 def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:

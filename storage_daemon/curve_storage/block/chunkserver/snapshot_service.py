@@ -166,7 +166,9 @@ def survey(copyset: Copyset, volume: int) -> layer_commands.Survey:
     Such a chunk has data to preserve, so its next write needs a layer, whereas an empty one can take an ordinary file.
     The replicas must decide alike, but their files can differ, so the leader's list counts for all of them.
     """
-    # Include the chunks whose writes still wait in memory for disk space, and those whose owner is unknown.
+    # Include the chunks whose writes still wait in memory for disk space, those that a restore has yet to fill, and
+    # those whose owner is unknown.
     owner_of = copyset.allocations.volumes.get
-    files = {file for file in (*copyset.chunks.ids(), *copyset.deferred.chunks()) if owner_of(file, volume) == volume}
+    candidates = (*copyset.chunks.ids(), *copyset.deferred.chunks(), *copyset.allocations.unrestored)
+    files = {file for file in candidates if owner_of(file, volume) == volume}
     return layer_commands.Survey(volume, sorted(file for file in files if not is_layer(file)))

@@ -172,16 +172,13 @@ class WriteHandlers:
             raise self._disk.store_read_only()
         header = commands.fill(meta.volume, meta.chunk, meta.offset, meta.length)
         on_done = partial(reply_to_mutation, request)
-        file = meta.chunk
-        if meta.volume in copyset.layers.volumes:
-            file = copyset.layers.destination(meta.chunk, meta.volume, meta.offset, meta.length)
         if length and self._is_space_short():
-            self._space.check(copyset, (file,))
+            self._space.check(copyset, (meta.chunk,))
         # A request without a payload stands for zeros, which need no space.
-        if not length or copyset.chunks.exists(file):
+        if not length or copyset.chunks.exists(meta.chunk):
             self._host.submit(meta.group, header, request.payload, on_done)
         else:
-            self._submit_new({file}, copyset, meta.volume, header, request.payload, on_done)
+            self._submit_new({meta.chunk}, copyset, meta.volume, header, request.payload, on_done)
 
     def _admit_write(
         self, request: Request, meta: ChunkMeta | VectorMeta, extents: list[Extent], handler: Callable[[Request], None]

@@ -8,9 +8,9 @@ the same way, waiting longer cannot help, so the reader raises the error that `w
 from __future__ import annotations
 
 import asyncio
+from typing import Protocol
 
 from curve_storage.aio.backoff import Backoff
-from curve_storage.block.client.session import VolumeSession
 from curve_storage.client.copyset_client import CopysetClient
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Corruption, CurveError, NotRestored
@@ -21,13 +21,23 @@ MAX_CONCURRENT_FETCHES = 16
 _FETCH_TIMEOUT = 10.0
 
 
+class ReadSource(Protocol):
+    """An open volume or snapshot."""
+
+    @property
+    def volume_id(self) -> int: ...
+
+    @property
+    def where(self) -> str: ...
+
+
 class RestoreWaiter:
     """Requests and waits for the blocks that a read needs while its volume is still being restored from a backup.
 
     It asks through the MDS, so that a node needs access to neither the backup store nor its service.
     """
 
-    def __init__(self, mds: MdsClient, session: VolumeSession, calls: CopysetClient, stall: StallMonitor) -> None:
+    def __init__(self, mds: MdsClient, session: ReadSource, calls: CopysetClient, stall: StallMonitor) -> None:
         self._mds = mds
         self._session = session
         self._calls = calls

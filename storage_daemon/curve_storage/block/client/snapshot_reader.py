@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -21,10 +21,19 @@ import msgspec
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client import segment_map
 from curve_storage.block.client.cipher import VolumeCipher
+from curve_storage.block.client.restore_waiter import RestoreWaiter
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Cancelled, ChunkNotExist, InvalidArgument, NotFound, OutOfRange, SnapshotGone
+from curve_storage.errors import (
+    Cancelled,
+    ChunkNotExist,
+    InvalidArgument,
+    NotFound,
+    NotRestored,
+    OutOfRange,
+    SnapshotGone,
+)
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import snapshots_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, MiB
@@ -90,6 +99,7 @@ class SnapshotReader:
 
     def __init__(self, cluster: Cluster, opened: pb.OpenReply, timeout: float | None) -> None:
         self.snapshot = opened.snapshot
+        self.volume_id = opened.snapshot.volume_id
         self.size = opened.snapshot.size
         self.where = f"{self.snapshot.volume_path}@{self.snapshot.name}"
         self.token = opened.token
@@ -104,6 +114,7 @@ class SnapshotReader:
         self._calls = CopysetClient(
             cluster, self, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="chunkserver"
         )
+        self._restore = RestoreWaiter(cluster.mds, self, self._calls, stall)
         self._calls.start()
 
     @classmethod
@@ -184,10 +195,19 @@ class SnapshotReader:
             sn=self.snapshot.sn + 1, seq=0, low=0,
         )  # fmt: skip
         try:
-            data = await self._call(MessageType.CHUNK_READ, group, meta.pack(), length)
+            data = await self._read_restored(meta)
         except ChunkNotExist:
             return bytes(length)
         return data if self._cipher is None else self._cipher.decrypt(start, data)
+
+    async def _read_restored(self, meta: ChunkMeta) -> bytes:
+        """Read a range of a chunk. Blocks that are still in a backup are restored first."""
+        with suppress(NotRestored):
+            return await self._call(MessageType.CHUNK_READ, meta.group, meta.pack(), meta.length)
+        error_if_still_missing = await self._restore.wait(meta.chunk, meta.offset, meta.length)
+        with suppress(NotRestored):
+            return await self._call(MessageType.CHUNK_READ, meta.group, meta.pack(), meta.length)
+        raise error_if_still_missing
 
     async def _call(self, kind: int, group: int, meta: bytes, length: int) -> bytes:
         reply = await self._calls.call(kind, group, lambda _generation, _error: meta, b"", length=length)

@@ -95,9 +95,10 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
 
 
 def _volume_restore(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeRestore | None:
-    if (restore := entry.pending_restore) is None:
+    source = term.instant_restores.find_source(entry)
+    if source is None or (restore := source.pending_restore) is None:
         return None
-    progress = term.instant_restores.get_progress(entry.id)
+    progress = term.instant_restores.get_progress(source.id)
     return pb.VolumeRestore(
         task=restore.task, backup=restore.backup, percent=progress.percent, problem=progress.problem
     )

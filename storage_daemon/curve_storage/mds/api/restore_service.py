@@ -85,7 +85,9 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
 
     async def Open(self, request: pb.OpenRestoreRequest, context: Context[Any, Any]) -> pb.OpenRestoreReply:
         term = await self._term_for_client(context)
-        segment = await term.run(term.instant_restores.segment(request.volume_id, request.offset, time_left(context)))
+        segment = await term.run(
+            term.instant_restores.segment_to_fill(request.volume_id, request.offset, time_left(context))
+        )
         expires = term.context.clock.wall() + term.context.config.token_ttl
         # This token permits only filling the blocks that are not restored yet. It needs no attachment, and so no epoch.
         token = term.context.signer.sign(scope(RESTORE, request.volume_id), epoch=0, rights="rw", expires=expires)
@@ -102,13 +104,15 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
 
     async def Fetch(self, request: pb.FetchRequest, context: Context[Any, Any]) -> pb.FetchReply:
         term = await self._term_for_client(context)
-        entry = term.namespace.find_volume("", request.volume_id)
+        # The snapshot of a deleted volume can still be read.
+        entry = term.instant_restores.find(request.volume_id)
         index = chunk_ids.index_of(request.chunk)
         # A node may fetch only for a volume that is attached to it, and a storage daemon only for an object server's.
         check_node(entry, calling_node())
         check_server(entry)
         # There is nothing to fetch if the restore has finished, or if the backup has no data in this segment.
-        if entry.pending_restore is None or not entry.pending_restore.covers(index):
+        restore = source.pending_restore if (source := term.instant_restores.find_source(entry)) else None
+        if restore is None or not restore.covers(index):
             return pb.FetchReply()
         if not 0 < request.length <= min(_MAX_FETCH_BYTES, CHUNK_SIZE - request.offset):
             raise OutOfRange(
@@ -118,7 +122,7 @@ class RestoresService(Service, backups_pb2_grpc.RestoresServicer):
         # The service needs the chunk's position in the volume instead of its ID. The ID encodes both the `index` of the
         # chunk's segment and, in its lowest digits, the position within that segment.
         request.chunk = index * CHUNKS_PER_SEGMENT + request.chunk % CHUNKS_PER_SEGMENT
-        request.task = entry.pending_restore.task
+        request.task = restore.task
         try:
             return await self._forward(request, min(_FETCH_TIMEOUT, time_left(context)))
         except Corruption:

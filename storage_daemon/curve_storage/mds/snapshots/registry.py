@@ -38,6 +38,7 @@ from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
+from curve_storage.mds.volumes.instant_restores import InstantRestores
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model import snapshot_space, standby
@@ -63,6 +64,7 @@ class Snapshots:
         facts: FactRecorder,
         flushes: Flushes,
         limits: SnapshotLimits,
+        restores: InstantRestores,
     ) -> None:
         self._context = context
         self._tables = context.tables
@@ -72,6 +74,7 @@ class Snapshots:
         self._facts = facts
         self._flushes = flushes
         self._limits = limits
+        self._restores = restores
         self._taker = SnapshotTaker(context, cuts, facts)
         self._names_being_taken: set[str] = set()
 
@@ -142,6 +145,7 @@ class Snapshots:
         if holder:
             # A replication caches no writes.
             flushed = [True] * len(volumes)
+            await gather_all([self._restores.allocate_all(each, timeout) for each in volumes])
         else:
             flushed = await gather_all(
                 [self.prepare(each, labels, skip_flush=skip_flush, for_backup=for_backup) for each in volumes]
@@ -214,6 +218,7 @@ class Snapshots:
         Return whether no earlier write can still be in a cache. The snapshot is taken either way, and records this as
         `flushed`.
         """
+        await self._restores.allocate_all(volume, self._context.config.fence_timeout)
         entry = self._check_ready(volume)
         if not self._is_exempt(volume, labels, for_backup=for_backup):
             self._check_count(volume)
@@ -240,12 +245,6 @@ class Snapshots:
                 f"cannot take a snapshot: the volume is no longer attached to {describe_holder(holder)}",
                 where=where,
                 todo="Retry",
-            )
-        if entry.pending_restore is not None:
-            raise FailedPrecondition(
-                "cannot take a snapshot, a clone or a backup: the volume is still being restored from a backup",
-                where=where,
-                todo=f"Retry when the restore has finished. To see its progress: curve volume show {shell_word(where)}",
             )
         return entry
 

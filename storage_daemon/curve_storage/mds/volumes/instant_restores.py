@@ -4,6 +4,9 @@ Such a volume is created with `EntryRecord.pending_restore`. A segment in which 
 as anybody asks for it, with all blocks unrestored (see `wire.restores`), so no client ever takes it for zeros. The
 record also lets the snapshotclone service resume a restore whose task was lost with etcd.
 
+A snapshot includes the unrestored blocks, and so do its clones. They all read the chunks that the volume had at first,
+so the restore fills those even after a rollback has given the volume others.
+
 An *unrestored* block cannot be read: the chunkserver returns an error, on which the client has the block fetched from
 the backup and reads again. This is unrelated to a restore of the metadata.
 """
@@ -14,9 +17,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
+from curve_storage.mds.state.records import EntryRecord, SegmentRecord
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.units import SEGMENT_SIZE
 
@@ -41,7 +45,8 @@ class RestoreProgress:
 class InstantRestores:
     """Tracks instant restores, in which a volume is usable while it is being filled from a backup.
 
-    A restore continues while its volume is in the trash, so that the volume can still be recovered.
+    A restore continues while its volume is in the trash, so that the volume can still be recovered. After a purge, it
+    continues for as long as snapshots or clones need the volume's data.
     """
 
     def __init__(self, context: MdsContext, segments: Segments) -> None:
@@ -69,7 +74,8 @@ class InstantRestores:
 
     def select(self) -> list[EntryRecord]:
         """Return the volumes that are being restored."""
-        return [each for each in self._tables.entries.values() if each.pending_restore and each.status != DELETING]
+        tables = self._tables
+        return [each for each in tables.entries.values() if each.pending_restore and not tables.is_removable(each)]
 
     def find_by_task(self, task: str) -> EntryRecord | None:
         """Return the volume that a task is restoring, or None."""
@@ -78,11 +84,32 @@ class InstantRestores:
         )
 
     def find(self, volume: int) -> EntryRecord:
-        """Return a volume, which may be in the trash. Raise NotFound if it has been purged."""
+        """Return a volume, which may be deleted. Raise NotFound if nothing needs its data any more."""
         entry = self._tables.entries.get(volume)
-        if entry is None or entry.status == DELETING:
+        if entry is None or self._tables.is_removable(entry):
             raise NotFound("the volume was deleted before it was restored", where=f"volume {volume}")
         return entry
+
+    def find_source(self, entry: EntryRecord) -> EntryRecord | None:
+        """Return the volume if it is being restored, or else the one whose restore it needs as a clone, or None."""
+        if entry.pending_restore is not None:
+            return entry
+        sources = (self._tables.entries.get(volume) for volume in {each for each, _sn in entry.sources} - {entry.id})
+        return next((found for each in sources if each and (found := self.find_source(each))), None)
+
+    async def allocate_all(self, volume: int, timeout: float) -> None:
+        """Allocate the segments that a restore has yet to reach, because a snapshot includes only existing ones."""
+        entry = self._tables.entries.get(volume)
+        if entry is not None and entry.pending_restore is not None:
+            async for index in cooperatively(range(8 * len(entry.pending_restore.segments))):
+                if entry.pending_restore.covers(index) and index not in self._tables.segments_of(volume):
+                    await self.segment(volume, index * SEGMENT_SIZE, timeout)
+
+    async def segment_to_fill(self, volume: int, offset: int, timeout: float) -> SegmentRecord:
+        """Return the first segment that a volume has had at `offset`. A rollback replaces it by a clone of it."""
+        present = await self.segment(volume, offset, timeout)
+        replaced = (each for each in self._tables.held_segments(volume) if each.index == present.index)
+        return min([present, *replaced], key=lambda each: each.first_chunk)
 
     def covers(self, volume: int, offset: int) -> bool:
         """Return whether the volume is being restored from a backup that has data in the segment at `offset`."""

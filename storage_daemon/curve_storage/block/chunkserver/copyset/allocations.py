@@ -3,8 +3,9 @@
 The table is part of the replicated state and changes only through Raft commands, so all replicas make the same
 decisions. It is complete from the creation of the copyset: a chunk without an entry belongs to no volume.
 
-A volume can be used while it is restored from a backup, so the table also records which blocks are still missing. Such
-a set of blocks is a *mask*: an integer in which bit `b` stands for the chunk's 4 KiB block number `b`.
+A volume can be used while it is restored from a backup, so the table also records which blocks are still missing from
+each chunk's ordinary file. Such a set of blocks is a *mask*: an integer in which bit `b` stands for the chunk's 4 KiB
+block number `b`. That file lies below all layers, so snapshots and clones see the same data whenever it arrives.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from array import array
 from collections.abc import Iterable
 from typing import Any
 
-from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of, to_bitmap, to_mask
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
 from curve_storage.errors import NotRestored
 
 
@@ -56,16 +57,16 @@ class AllocationTable:
             if generation > self.generations.get(chunk, 0):
                 self.generations[chunk] = generation
 
-    def check_restored(self, chunk: int, offset: int, length: int) -> None:
-        """Raise NotRestored if a range of a chunk has blocks that have not been copied from the backup yet."""
-        if self.unrestored.get(chunk, 0) & mask_of(offset, length):
+    def check_restored(self, chunk: int, blocks: int) -> None:
+        """Raise NotRestored if some of these blocks of a chunk's file have not been copied from the backup yet."""
+        if self.unrestored.get(chunk, 0) & blocks:
             raise NotRestored("the data has not been restored from the backup yet", where=f"chunk {chunk}")
 
-    def mark_restored(self, chunk: int, offset: int, length: int) -> int:
-        """Record that a range of a chunk no longer waits for data from a backup. Return the mask of blocks that did."""
+    def mark_restored(self, chunk: int, changed: int) -> int:
+        """Record that blocks of a chunk's file no longer wait for data from a backup. Return those that did."""
         before = self.unrestored.get(chunk, 0)
-        blocks = before & mask_of(offset, length)
-        # The chunk keeps its entry only while unrestored blocks remain outside the range.
+        blocks = before & changed
+        # The chunk keeps its entry only while other unrestored blocks remain.
         if blocks != before:
             self.unrestored[chunk] = before ^ blocks
         elif before:

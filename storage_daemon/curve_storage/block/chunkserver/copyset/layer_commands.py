@@ -111,7 +111,10 @@ def parse_move(header: bytes) -> Move:
 def apply(tables: Tables, files: ChunkFiles, op: int, header: bytes, payload: memoryview) -> CurveError | None:
     """Apply one of `OPERATIONS`. Return the error if it is refused."""
     if op == commands.MOVE:
-        tables.layers.move(files, parse_move(header), payload)
+        move = parse_move(header)
+        if move.chunk in tables.allocations.unrestored:
+            tables.allocations.mark_restored(move.chunk, tables.layers.merges_into_base(move))
+        tables.layers.move(files, move, payload)
         return None
     command: Command = msgspec.msgpack.decode(payload, type=_TYPES[op])
     if isinstance(command, KeyRecordsRequest):
@@ -138,6 +141,15 @@ def apply(tables: Tables, files: ChunkFiles, op: int, header: bytes, payload: me
         case FlattenRequest():
             tables.layers.flatten(command.volume)
     return None
+
+
+def note_change(tables: Tables, chunk: int, volume: int, blocks: int) -> None:
+    """Keep a restore from overwriting the blocks that a write or a discard is about to change.
+
+    If the change goes to a layer instead, a snapshot or a clone still needs the backup's data below it.
+    """
+    if chunk in tables.allocations.unrestored and tables.layers.changes_base(chunk, volume):
+        tables.allocations.mark_restored(chunk, blocks)
 
 
 def _is_deleted(tables: Tables, volume: int) -> bool:
@@ -185,6 +197,7 @@ def _retire(tables: Tables, files: ChunkFiles, request: RetireRequest) -> None:
     for chunk in request.chunks:
         # A request can discard only the chunks that are allocated to its own volume.
         if tables.allocations.permits(chunk, request.volume):
+            note_change(tables, chunk, request.volume, ALL_BLOCKS)
             tables.layers.discard(files, chunk, request.volume, ALL_BLOCKS)
 
 

@@ -173,6 +173,10 @@ class LayerTable:
         position = stack.writable(self._retained(stack))
         return stack.layers[position].file if position >= 0 else NEW_LAYER
 
+    def changes_base(self, chunk: int, volume: int) -> bool:
+        """Return whether a write or a discard would now change the existing base of a chunk."""
+        return volume not in self.volumes or self.writable_file(chunk, volume) == chunk
+
     def sn_of(self, volume: int) -> int:
         """Return the snapshot sequence number that a volume's writes must carry, which is 0 before its first cut."""
         cuts = self.volumes.get(volume)
@@ -254,6 +258,13 @@ class LayerTable:
             self._add(stack)
         return None
 
+    def add_base(self, chunk: int, volume: int) -> None:
+        """Give a new chunk a base that all views see, because a restore will write to it."""
+        if chunk not in self.stacks:
+            stack = LayerStack(chunk, volume)
+            stack.layers.append(Layer(chunk, 0, ALL_BLOCKS))
+            self._add(stack)
+
     def flatten(self, volume: int) -> None:
         """Mark the volume's cloned chunks, so that the leader copies their sources' blocks into them."""
         for stack in self.stacks_of(volume):
@@ -290,6 +301,16 @@ class LayerTable:
             position = self._prepare_change(stack)
             self._assign(files, stack, position, blocks, data=0)
             self._add_candidate(stack)
+
+    def merges_into_base(self, move: Move) -> int:
+        """Return the blocks that applying a MOVE command would merge into the chunk's base."""
+        stack = self.stacks.get(move.chunk)
+        if stack is not None:
+            for position, layer in enumerate(stack.layers):
+                if layer.file == move.source:
+                    target = stack.layers[stack.tier_start(position, self._retained(stack))]
+                    return move.blocks & layer.owned if target.file == move.chunk else 0
+        return 0
 
     def move(self, files: ChunkFiles, move: Move, payload: memoryview) -> None:
         """Apply a MOVE command, which copies blocks between a chunk's files to merge its layers or flatten a clone.

@@ -11,7 +11,8 @@ it is the same on every replica and the log continues. A write, discard or delet
    its low-water mark, `low`, can only be delayed duplicates.
 
 While a volume is being restored, its *unrestored* blocks are still only in the backup, and FILL commands supply them.
-A client's write also ends that state, so that a later FILL does not overwrite it.
+These always go to the chunk's ordinary file. Any other change of that file also ends the state, so that a later FILL
+does not overwrite it.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ class ReplicatedState:
             return self._rejection_error(admission, meta.volume)
         if self.allocations.unrestored:
             # The leader has set the range of a DELETE to the whole chunk.
-            self.allocations.mark_restored(meta.chunk, meta.offset, meta.length)
+            layer_commands.note_change(self, meta.chunk, meta.volume, mask_of(meta.offset, meta.length))
         if op == commands.WRITE:
             self._write(files, index, term, meta, payload, layered)
             return None
@@ -214,7 +215,7 @@ class ReplicatedState:
                 refusal = refusal or self._rejection_error(admission, volume)
             else:
                 if is_restoring:
-                    self.allocations.mark_restored(chunk_id, offset, length)
+                    layer_commands.note_change(self, chunk_id, volume, mask_of(offset, length))
                 if layered:
                     self.layers.write(files, chunk_id, volume, offset, payload[start:end])
                 else:
@@ -276,6 +277,9 @@ class ReplicatedState:
         # A request that was delayed past the deletion of its volume must not leave entries behind.
         live = [(chunk, owner) for chunk, owner in pairs if self.writers.epoch(owner) != DELETED]
         self.allocations.add(live, is_unrestored, allocation_generation)
+        for chunk, owner in live:
+            if owner in self.layers.volumes and chunk in self.allocations.unrestored:
+                self.layers.add_base(chunk, owner)
 
     def _delete_volume(self, files: ReplicaFiles, header: bytes, payload: memoryview) -> CurveError | None:
         # `expired` lists volumes that were deleted so long ago that the writer table may forget them.
@@ -304,26 +308,23 @@ class ReplicatedState:
         volume, chunk, offset, length = write
         if not self.allocations.permits(chunk, volume):
             return not_allocated_error(chunk, volume)
-        blocks = self.allocations.mark_restored(chunk, offset, length)
+        blocks = self.allocations.mark_restored(chunk, mask_of(offset, length))
         checksums = files.payloads.checksums(chunk, index, term)
         if checksums or commands.operation(header) == commands.INCOMPLETE_FILL:
             # The payload was external, here or on the leader, which requires that the whole range is unrestored.
             if blocks != mask_of(offset, length):
                 raise _misplaced_payload_error(files, f"some of its blocks in chunk {chunk} are restored already")
             if checksums:
-                self._write_external(files, index, term, write, checksums)
+                files.write_external(write, 0, checksums)
+                files.payloads.on_applied(chunk, index, term)
             else:
-                self._write_incomplete(files, write, header, payload)
+                files.write_incomplete(write, 0, commands.parse_missing_blocks(header), payload)
             return None
         if not len(payload):
             # This stands for zeros. Unrestored blocks were never written, so they are zeros already.
             return None
         for start, size in extents_of(blocks):
-            data = payload[start - offset : start - offset + size]
-            if volume in self.layers.volumes:
-                self.layers.write(files, chunk, volume, start, data)
-            else:
-                files.write_file(chunk, volume, 0, start, data)
+            files.write_file(chunk, volume, 0, start, payload[start - offset : start - offset + size])
         return None
 
 

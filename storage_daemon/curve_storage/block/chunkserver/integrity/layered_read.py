@@ -155,6 +155,8 @@ def _written_blocks(copyset: Copyset, chunk: int) -> int:
         return ALL_BLOCKS
     file = copyset.chunks.get(chunk)
     blocks = file.written_mask if file is not None else 0
+    # A block that is still only in a backup may have data.
+    blocks |= copyset.allocations.unrestored.get(chunk, 0)
     # Deferred writes are committed, but are not in the file yet because the disk is full.
     for change in copyset.deferred.changes_of(chunk):
         blocks |= mask_of(change.offset, change.length)

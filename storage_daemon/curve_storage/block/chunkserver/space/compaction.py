@@ -27,13 +27,13 @@ from curve_storage.block.chunkserver.integrity.layered_read import allocated_blo
 from curve_storage.block.chunkserver.integrity.repair import Repairer
 from curve_storage.clock import Clock
 from curve_storage.consensus.api import ConsensusHost
-from curve_storage.errors import Aborted, Corruption, CurveError, DiskFailed, NoSpace, StoreReadOnly
+from curve_storage.errors import Aborted, Corruption, CurveError, DiskFailed, NoSpace, NotRestored, StoreReadOnly
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE, MiB
 
 _MAX_BLOCKS: Final = MiB // BLOCK_SIZE
 _POLL_INTERVAL: Final = 1.0
-_CORRUPTION_RETRY_SECONDS: Final = 60.0
+_RETRY_SECONDS: Final = 60.0
 
 SpaceCheck = Callable[[Copyset, int], None]
 """Raises NoSpace or StoreReadOnly if some replica of the copyset cannot take blocks for the given file."""
@@ -52,7 +52,7 @@ async def read_move(
     """Read up to `max_blocks` of the blocks that must move to merge a chunk's layers or to flatten a clone.
 
     Return the part of `move` that they cover, and their data. The errors are those of `check_space` and
-    `verified_read.read`.
+    `verified_read.read`, and NotRestored if a clone's source is still being restored from a backup.
 
     A client's write may take a block away from its source during the read. The data read for that block is arbitrary,
     but it no longer needs to move, so applying the command skips it. There is no such protection if the layers of a
@@ -63,6 +63,8 @@ async def read_move(
     # A chunk's ordinary file, its *base*, may have unwritten blocks, which need no copying. Only its header tells
     # which, so load that first instead of waiting for the disk on the event loop.
     await prefetch_bases(copyset, places)
+    for file, mask in places:
+        copyset.allocations.check_restored(file, mask)
     allocated = allocated_blocks(copyset, places)
     # This step copies the first `max_blocks` of the written blocks.
     data = lowest(allocated, max_blocks)
@@ -103,7 +105,7 @@ class Compactor:
         self._check_space = check_space
         self._clock = clock
         self._bandwidth = bandwidth
-        # The monotonic time until which each (Raft group, chunk) with unrepairable blocks is skipped.
+        # The monotonic time until which each (Raft group, chunk) with unrepairable or unrestored blocks is skipped.
         self._retry_at: dict[tuple[int, int], float] = {}
 
     async def run(self) -> None:
@@ -140,8 +142,10 @@ class Compactor:
             except (NoSpace, StoreReadOnly):
                 # Merging another chunk may free the space that this one needs.
                 await asyncio.sleep(0)
+            except NotRestored:
+                self._retry_at[copyset.group, chunk] = self._clock.monotonic() + _RETRY_SECONDS
             except Corruption as error:
-                self._retry_at[copyset.group, chunk] = self._clock.monotonic() + _CORRUPTION_RETRY_SECONDS
+                self._retry_at[copyset.group, chunk] = self._clock.monotonic() + _RETRY_SECONDS
                 log.error(
                     "cannot merge or flatten a chunk that has bad blocks; will retry",
                     group=copyset.group, chunk=chunk, error=str(error),
