@@ -30,7 +30,7 @@ from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveReplication, ReplicationSpec
 from curve_kube.objects.storage import PersistentVolume
 from curve_kube.replication import ClaimStatus, SiteStatus
-from curve_storage.client.replications import phase_name, role_name
+from curve_storage.client.replications import describe_volume_problems, phase_name, role_name
 from curve_storage.clock import Clock
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InvalidArgument, NotFound, PoolFull
 from curve_storage.model.pool_names import DEFAULT_POOL
@@ -132,7 +132,7 @@ class Reconciler:
         if is_seeding:
             # Until the first copy has arrived, it is normal for a PVC to lack its data, so only conflicts are problems.
             return status, problem or requests.describe_problems(status.claims, "Conflict")
-        return status, problem or requests.describe_problems(status.claims)
+        return status, problem or requests.describe_problems(status.claims) or describe_volume_problems(site)
 
     async def _get_or_create(self, resource: CurveReplication, before: SiteStatus) -> pb.Replication:
         """Return the service's replication for a resource, and create it if there is none."""

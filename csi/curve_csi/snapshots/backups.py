@@ -110,15 +110,18 @@ class Backups(ABC):
             request.name = name
             request.labels.update({CREATOR_LABEL: self._driver, **await claims.labels_for_backup(parameters)})
             request.reserved = await self.reserve_snapshot(name, source, parameters)
-            return await self._client.rpc.Create(request)
-        if backup.state == pb.STATE_FAILED:
+            backup = await self._client.rpc.Create(request)
+        elif backup.state == pb.STATE_FAILED:
             raise FailedPrecondition(
                 f"the backup has failed: {to_exception(backup.error)}",
                 where=name,
                 todo="Delete the VolumeSnapshot and create another",
             )
-        if backup.state == pb.STATE_RUNNING and backup.error.what:
+        elif backup.state == pb.STATE_RUNNING and backup.error.what:
             raise FailedPrecondition(f"the backup is waiting: {to_exception(backup.error)}", where=name)
+        # This precedes the reply that makes the VolumeSnapshot ready, so that it never counts as intact.
+        if backup.lost_ranges:
+            await claims.mark_damaged(parameters, backup.lost_ranges)
         return backup
 
     async def get(self, csi_id: str) -> pb.Backup:

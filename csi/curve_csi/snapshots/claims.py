@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
@@ -19,9 +20,15 @@ from curve_kube.objects.core import Namespace
 from curve_kube.objects.meta import ADOPTION_ANNOTATIONS, Manifest
 from curve_kube.objects.snapshots import VolumeSnapshot
 from curve_kube.objects.storage import PersistentVolumeClaim
-from curve_storage.errors import FailedPrecondition
+from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NAMESPACE_UID_LABEL
+from curve_storage.telemetry.claims import (
+    CLAIM_LABEL,
+    LOST_ANNOTATION,
+    MANIFEST_LABEL,
+    NAMESPACE_LABEL,
+    NAMESPACE_UID_LABEL,
+)
 
 
 def _connect() -> KubeClient:
@@ -36,6 +43,16 @@ async def read_volume_snapshot(parameters: Mapping[str, str]) -> VolumeSnapshot 
     return await _connect().require(
         VolumeSnapshot, name, parameters.get(f"{RESERVED_PREFIX}volumesnapshot/namespace", "")
     )
+
+
+async def mark_damaged(parameters: Mapping[str, str], lost_ranges: str) -> None:
+    """Annotate the VolumeSnapshot of a damaged backup, so that a schedule keeps the last intact one."""
+    with suppress(NotFound):
+        snapshot = await read_volume_snapshot(parameters)
+        # Another VolumeSnapshot may have taken the name.
+        if snapshot is not None and parameters.get(CONTENT_NAME, "").endswith(snapshot.uid):
+            change = {"metadata": {"annotations": {LOST_ANNOTATION: lost_ranges}}}
+            await _connect().patch(VolumeSnapshot, snapshot.name, snapshot.namespace, change)
 
 
 async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:

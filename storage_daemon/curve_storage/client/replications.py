@@ -21,3 +21,8 @@ def role_name(role: pb.Role.ValueType) -> str:
 def phase_name(phase: pb.Phase.ValueType) -> str:
     """Return the phase of a replication as users see it, such as `Seeding`."""
     return pb.Phase.Name(phase).removeprefix("PHASE_").capitalize()
+
+
+def describe_volume_problems(replication: pb.Replication) -> str:
+    """Return which volumes are not replicated completely and why, or an empty string."""
+    return "; ".join(f"{each.key}: {each.problem}" for each in replication.volumes if each.problem)

@@ -508,6 +508,14 @@ backup_failed:
   summary: The latest backup of a volume has failed.
   remedy: Remove the cause, and repeat the backup.
   runbook: how-to/manage-backups.md
+backup_lacks_blocks:
+  summary: The latest backup of a volume is damaged, because some blocks of the volume cannot be read.
+  remedy: Overwrite or delete that data in the volume, or restore its last intact backup. The next backup is then intact.
+  runbook: how-to/manage-backups.md#bad-blocks-in-a-volume
+volume_lacks_blocks:
+  summary: A volume has zeros in place of blocks that could not be read from the volume of which it is a copy.
+  remedy: Check or repair the data in those bytes, and then run `curve volume label PATH snapshotclone.lost=`.
+  runbook: how-to/manage-backups.md#bad-blocks-in-a-volume
 metadata_backup_failed:
   summary: The latest backup of the cluster's metadata has failed.
   explains: [backup_stale]

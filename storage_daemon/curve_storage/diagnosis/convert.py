@@ -6,6 +6,7 @@ from typing import Final
 
 from curve_storage.diagnosis import model
 from curve_storage.fs.protocol.store_table import StoreTable
+from curve_storage.model.lost_ranges import LOST_LABEL
 from curve_storage.model.pool_names import machine_of
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import backups_pb2, filesystems_pb2, replications_pb2, snapshots_pb2
@@ -118,6 +119,7 @@ def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
         store=item.labels.get(VOLUME_LABEL, ""),
         restored_percent=item.restore.percent if item.restore.task else None,
         restore_problem=item.restore.problem,
+        lost_ranges=item.labels.get(LOST_LABEL, ""),
         encrypted=item.encrypted,
         created=item.created_ms / 1000,
         deleted=item.deleted_ms / 1000,
@@ -165,12 +167,14 @@ def backup(latest: backups_pb2.LatestBackup) -> model.Backup:
         series=latest.series,
         verified=latest.verified_ms / 1000,
         damaged=latest.damaged,
+        lost_ranges=item.lost_ranges,
     )
 
 
 def standby_copies(item: replications_pb2.Replication) -> list[model.StandbyCopy]:
     if item.phase == replications_pb2.PHASE_DELETING:
         return []
+    is_failing = item.phase in (replications_pb2.PHASE_FAILING, replications_pb2.PHASE_SUPERSEDED)
     return [
         model.StandbyCopy(
             volume_id=each.volume_id,
@@ -179,8 +183,8 @@ def standby_copies(item: replications_pb2.Replication) -> list[model.StandbyCopy
             taken=item.last_point.taken_ms / 1000 if each.sn else 0.0,
             age=item.age_seconds,
             interval=item.interval_seconds,
-            is_failing=item.phase in (replications_pb2.PHASE_FAILING, replications_pb2.PHASE_SUPERSEDED),
-            error=item.message,
+            is_failing=is_failing or bool(each.problem),
+            error=each.problem or item.message,
         )
         for each in item.volumes
         if each.volume_id

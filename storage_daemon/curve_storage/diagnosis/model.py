@@ -133,6 +133,7 @@ class Volume(Struct, kw_only=True):
         store: If an object server keeps its objects in this volume, the name of that store.
         restored_percent: The progress of its instant restore, or None if it has none or that has finished.
         restore_problem: Why that restore is waiting.
+        lost_ranges: The bytes in which it has zeros because they could not be read from its source.
         backup_series: The `Backup.series` of its backups, or "" if the MDS has not listed it.
     """
 
@@ -160,6 +161,7 @@ class Volume(Struct, kw_only=True):
     store: str = ""
     restored_percent: int | None = None
     restore_problem: str = ""
+    lost_ranges: str = ""
     backup_series: str = ""
     created: float = 0.0
     deleted: float = 0.0
@@ -223,6 +225,7 @@ class Backup(Struct, kw_only=True):
         state: "running", "done" or "failed".
         created: The instant whose data it holds.
         verified: When it was last verified, or 0. `damaged` is the result.
+        lost_ranges: The bytes that could not be read from the volume. The backup then counts as damaged too.
     """
 
     id: str
@@ -236,6 +239,7 @@ class Backup(Struct, kw_only=True):
     series: str = ""
     verified: float = 0.0
     damaged: bool = False
+    lost_ranges: str = ""
 
     @property
     def is_usable(self) -> bool:

@@ -269,7 +269,12 @@ def _find_failures(
         # Backups share data, so damage in an older one may also affect `usable`. That is ruled out only if `usable` was
         # made or verified after the damage was found.
         was_found_later = usable is not None and each.verified > max(usable.created, usable.verified)
-        if each.damaged and (is_later or was_found_later):
+        if each.lost_ranges:
+            if is_later:
+                yield _Problem(
+                    f"its latest backup lacks bytes {each.lost_ranges}, which cannot be read", "has bad blocks"
+                )
+        elif each.damaged and (is_later or was_found_later):
             yield _Problem(
                 "a verification has found damage. A new backup uploads that data again", "needs a new backup"
             )

@@ -62,7 +62,7 @@ def to_restore_point(snapshot: VolumeSnapshot, volume: Volume, *, is_damaged: bo
     # Kubernetes shows WAITING_FOR_SET as an error, but the snapshot merely waits for others that are taken with it.
     error = "" if snapshot.ready or WAITING_FOR_SET in snapshot.error else snapshot.error
     if is_damaged:
-        error = "a verification has found damage"
+        error = "the backup is damaged"
     if error:
         state = "failed"
     elif snapshot.ready:

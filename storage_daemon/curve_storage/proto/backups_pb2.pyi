@@ -169,6 +169,7 @@ class Backup(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     SOURCE_ENCRYPTED_FIELD_NUMBER: _builtins.int
     PROPERTIES_FIELD_NUMBER: _builtins.int
+    LOST_RANGES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A UUID, which is valid in every cluster that uses the same store."""
     name: _builtins.str
@@ -198,6 +199,10 @@ class Backup(_message.Message):
     """The name of the key in the keyring that is needed to read it."""
     source_encrypted: _builtins.bool
     """Whether its source was encrypted. By default, a restored volume is too."""
+    lost_ranges: _builtins.str
+    """If not empty, the backup is damaged: it lacks blocks in these byte ranges, such as "0-4095,8192-12287", because no
+    replica of them was intact.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -237,10 +242,11 @@ class Backup(_message.Message):
         key: _builtins.str = ...,
         source_encrypted: _builtins.bool = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        lost_ranges: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "pool", b"pool", "properties", b"properties", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_ms", b"created_ms", "error", b"error", "files", b"files", "filesystem", b"filesystem", "id", b"id", "key", b"key", "labels", b"labels", "lost_ranges", b"lost_ranges", "max_files", b"max_files", "name", b"name", "owner", b"owner", "percent", b"percent", "pool", b"pool", "properties", b"properties", "size", b"size", "sn", b"sn", "source_encrypted", b"source_encrypted", "state", b"state", "stored_bytes", b"stored_bytes", "uploaded_bytes", b"uploaded_bytes", "used_bytes", b"used_bytes", "volume_id", b"volume_id", "volume_labels", b"volume_labels", "volume_path", b"volume_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -491,7 +497,7 @@ class LatestBackup(_message.Message):
     verified_ms: _builtins.int
     """0 if no verification is recorded."""
     damaged: _builtins.bool
-    """Whether that verification has found data that is missing or damaged."""
+    """Whether it has `lost_ranges`, or that verification has found damage."""
     series: _builtins.str
     """Identifies its volume. See curve_storage.model.backup_series."""
     @_builtins.property

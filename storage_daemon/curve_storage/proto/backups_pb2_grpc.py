@@ -823,7 +823,7 @@ class BackupLocator:
 
 
 class RestoresStub:
-    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged.
+    """The MDS's part of instant restores. They fail with `not_found` once nothing needs a purged volume.
     """
 
     def __init__(self, channel):
@@ -860,7 +860,7 @@ class RestoresStub:
 
 
 class RestoresServicer:
-    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged.
+    """The MDS's part of instant restores. They fail with `not_found` once nothing needs a purged volume.
     """
 
     def Begin(self, request, context):
@@ -932,7 +932,7 @@ def add_RestoresServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Restores:
-    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged.
+    """The MDS's part of instant restores. They fail with `not_found` once nothing needs a purged volume.
     """
 
     @staticmethod

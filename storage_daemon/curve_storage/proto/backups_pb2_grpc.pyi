@@ -229,7 +229,7 @@ class BackupLocatorServicer(metaclass=_abc_1.ABCMeta):
 def add_BackupLocatorServicer_to_server(servicer: BackupLocatorServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class RestoresStub:
-    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged."""
+    """The MDS's part of instant restores. They fail with `not_found` once nothing needs a purged volume."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -245,7 +245,7 @@ class RestoresStub:
 
 @_typing.type_check_only
 class RestoresAsyncStub(RestoresStub):
-    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged."""
+    """The MDS's part of instant restores. They fail with `not_found` once nothing needs a purged volume."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Begin: _aio.UnaryUnaryMultiCallable[_backups_pb2.BeginRestoreRequest, _mds_pb2.VolumeReply]  # type: ignore[assignment]
@@ -257,7 +257,7 @@ class RestoresAsyncStub(RestoresStub):
     """For the volume's nodes. It is passed on to `Backups.Fetch`."""
 
 class RestoresServicer(metaclass=_abc_1.ABCMeta):
-    """The MDS's part of instant restores. They continue in the trash, and fail with `not_found` once a volume is purged."""
+    """The MDS's part of instant restores. They fail with `not_found` once nothing needs a purged volume."""
 
     @_abc_1.abstractmethod
     def Begin(

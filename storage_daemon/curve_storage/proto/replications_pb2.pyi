@@ -265,6 +265,7 @@ class ReplicatedVolume(_message.Message):
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     PROPERTIES_FIELD_NUMBER: _builtins.int
     SN_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     description: _builtins.str
     """At a standby, `key` and `description` come from the backup store. Without a keyring, whoever can write to that
@@ -279,6 +280,8 @@ class ReplicatedVolume(_message.Message):
     """The number of its snapshot in `last_point`, or 0. A drill clones these snapshots. A standby keeps them for about one
     more interval after the next point, and while a full copy reads them. Clones outlive them, and are not flattened.
     """
+    problem: _builtins.str
+    """Why the points lack some or all of its data, although those of the other volumes go on. Usually empty."""
     @_builtins.property
     def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """As in curve.mds.v1.Volume."""
@@ -295,10 +298,11 @@ class ReplicatedVolume(_message.Message):
         encrypted: _builtins.bool = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         sn: _builtins.int = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "encrypted", b"encrypted", "key", b"key", "path", b"path", "pool", b"pool", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "encrypted", b"encrypted", "key", b"key", "path", b"path", "pool", b"pool", "problem", b"problem", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

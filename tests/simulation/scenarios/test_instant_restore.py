@@ -183,8 +183,8 @@ async def test_backup_and_clone_fetch_what_they_need_of_an_unfinished_restore(ad
         await volume.discard(CHUNK_SIZE + PIECE_BYTES, GiB - CHUNK_SIZE - PIECE_BYTES)
         await volume.close()
         await admin.write("/new", "w..z")
-        assert (await admin.clone("/new", "/clone")).restore.backup == backup
-        clone = await admin.open("/clone")
+        assert (await admin.clone("/new", "/copy")).restore.backup == backup
+        clone = await admin.open("/copy")
         assert bytes(await clone.read(BLOCK_SIZE, BLOCK_SIZE)) == b"b" * BLOCK_SIZE
         await service.restore(await service.back_up("/new"), "/again")
         await admin.expect({"/again": "wbcz"})

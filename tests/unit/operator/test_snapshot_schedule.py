@@ -125,6 +125,14 @@ def test_schedule_stays_below_the_limit_while_it_has_the_snapshot_that_was_refus
     assert planned(5, 5, taken(3), once_refused, taken(5), keep=24).delete == ["a3"]
 
 
+def test_damaged_backups_are_reported_and_do_not_displace_the_last_intact_one() -> None:
+    damaged = [replace(taken(day), lost="0-4095") for day in (4, 5, 6)]
+    result = planned(6, 6, taken(2), taken(3), *damaged)
+    assert (result.delete, result.status.phase) == (["a2", "a4"], "Failing")
+    assert "a6 is damaged, because bytes 0-4095" in result.status.message
+    assert planned(7, 7, taken(3), *damaged[1:], taken(7)).delete == ["a3", "a5"]
+
+
 def test_refusal_at_the_limit_deletes_no_backup() -> None:
     history = [replace(each, class_name="backup") for each in (taken(2), taken(3), taken(4, error=LIMIT_REACHED))]
     assert planned(4, 4, *history, volumeSnapshotClassName="backup").delete == []

@@ -66,10 +66,10 @@ rules:
   resources: [namespaces]
   verbs: [get]
 {{- if include "curve.csi.snapshots" . }}
-# The provisioner puts a finalizer on a VolumeSnapshot while it restores it.
+# The provisioner puts a finalizer on a VolumeSnapshot while it restores it. The driver annotates damaged backups.
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
-  verbs: [get, list, watch, update]
+  verbs: [get, list, watch, update, patch]
 {{- range list "snapshot" "groupsnapshot" }}
 - apiGroups: [{{ . }}.storage.k8s.io]
   resources: [volume{{ . }}classes, volume{{ . }}contents]

@@ -159,6 +159,11 @@ def _find_problems(
         if each.error or (not each.ready and each.run != run):
             cause = each.error or "its PVC is skipped until it has finished"
             yield f"VolumeSnapshot {each.name} is not ready: {cause}"
+        if each.lost:
+            yield (
+                f"the backup {each.name} is damaged, because bytes {each.lost} of its PVC cannot be read. The last "
+                "intact backup is kept. Overwrite or delete that data, or restore the PVC"
+            )
         # The snapshots with one `set_key` should have been taken at one instant.
         if each.set_key and each.taken:
             instants[each.set_key].add(each.taken)

@@ -18,7 +18,7 @@ from datetime import datetime, timedelta
 from curve_kube.objects.snapshots import VolumeSnapshot
 from curve_operator import names
 from curve_storage.model.snapshot_space import LIMIT_REACHED
-from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
+from curve_storage.telemetry.claims import LOST_ANNOTATION, SET_ANNOTATION, WAITING_FOR_SET
 
 ANNOTATION_RUN = f"{names.GROUP}/scheduled-at"
 ANNOTATION_VOLUME = f"{names.GROUP}/persistent-volume"
@@ -63,6 +63,7 @@ class ScheduledSnapshot:
         taken: The instant whose data it holds, or "" until that is fixed. A backup may still be uploading.
         set_key: Equal for the snapshots that should have been taken at one instant, and otherwise "".
         content: The name of its VolumeSnapshotContent.
+        lost: The byte ranges that a damaged backup lacks, or "".
         made_room: Which older snapshots were deleted because a limit refused this one.
     """
 
@@ -77,6 +78,7 @@ class ScheduledSnapshot:
     set_key: str = ""
     volume_deleted: str = ""
     content: str = ""
+    lost: str = ""
     made_room: MadeRoom | None = field(default=None, compare=False)
 
 
@@ -146,6 +148,7 @@ def parse_snapshot(item: VolumeSnapshot) -> ScheduledSnapshot | None:
         volume_deleted=annotations.get(ANNOTATION_VOLUME_DELETED, "")[:MAX_VALUE_LENGTH],
         # The name in the status could refer to the content of another snapshot.
         content=f"snapcontent-{item.uid}",
+        lost=annotations.get(LOST_ANNOTATION, "")[:MAX_VALUE_LENGTH],
         made_room=MadeRoom.parse(annotations.get(ANNOTATION_MADE_ROOM, "")),
     )
 
@@ -154,7 +157,7 @@ def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[Schedu
     """Return the snapshots of one volume that can be deleted: ready ones beyond the newest `keep`, and failed ones.
 
     `history` is ordered oldest first. Failed snapshots do not count towards `keep`, which is at least 1. The newest
-    snapshot is never returned, and neither is a failed backup that may be uploading again.
+    snapshot is never returned, and neither is the newest intact one, or a failed backup that may be uploading again.
     """
     ready = [each for each in history if each.ready]
     # These are the snapshots after the last ready one. One with `taken` has begun to upload.
@@ -162,7 +165,9 @@ def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[Schedu
     # Kubernetes clears an error only when the snapshot becomes ready, so the oldest unfinished backup may be uploading
     # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
     uploading = next((each for each in newer if each.taken), None)
-    return ready[:-keep] + [each for each in history[:-1] if each.error and each != uploading]
+    last_intact = next((each for each in reversed(ready) if not each.lost), None)
+    surplus = [each for each in ready[:-keep] if each != last_intact]
+    return surplus + [each for each in history[:-1] if each.error and each != uploading]
 
 
 def make_room(history: Sequence[ScheduledSnapshot], ages: Ages) -> MadeRoom | None:

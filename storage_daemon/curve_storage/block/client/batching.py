@@ -25,7 +25,7 @@ from curve_storage.block.client.session import VolumeSession
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import Buffer, FailedAttempt, PendingRequest
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import ChunkNotExist, CurveError, NotRestored
+from curve_storage.errors import ChunkNotExist, Corruption, CurveError, NotRestored
 from curve_storage.units import KiB, MiB
 from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
@@ -250,9 +250,9 @@ class BatchingDataPath(DataPath):
                     _WRITE, group, chunk, offset, length, request.payload, sequence, request.seq, failure
                 )
             else:
-                # NotRestored means that some blocks are still in a backup, but they may be those of another read in the
-                # batch. Drop that error, so that this read waits for the restore only if it fails by itself.
-                is_own = failure is None or not isinstance(failure.error, NotRestored)
+                # The blocks that are corrupt or still in a backup may be those of another read in the batch. Drop such
+                # an error, so that it affects this read only if that fails by itself.
+                is_own = failure is None or not isinstance(failure.error, (Corruption, NotRestored))
                 data = await self.read(group, chunk, offset, length, failure if is_own else None)
         except ChunkNotExist as error:
             if writes:

@@ -19,13 +19,14 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
+from curve_storage.block.client.corruption import locate_corruption
 from curve_storage.block.client.restore_waiter import RestoreWaiter
 from curve_storage.block.client.session import VolumeSession
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient, FailedAttempt
 from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Cancelled, CurveError, Fenced, NotRestored, OldSequence
+from curve_storage.errors import Cancelled, Corruption, CurveError, Fenced, NotRestored, OldSequence
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import CHUNK, ChunkMeta, MessageType
@@ -71,6 +72,8 @@ class DataPath:
             return (await self.request(_READ, group, chunk, offset, length, b"", None, 0, failure)).payload
         except NotRestored:
             pass
+        except Corruption as error:
+            raise locate_corruption(error, self._session.where, chunk, offset, length) from error
         return await self._read_after_restore(group, chunk, offset, length)
 
     async def _read_after_restore(self, group: int, chunk: int, offset: int, length: int) -> memoryview:

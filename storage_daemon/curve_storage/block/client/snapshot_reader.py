@@ -21,6 +21,7 @@ import msgspec
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client import segment_map
 from curve_storage.block.client.cipher import VolumeCipher
+from curve_storage.block.client.corruption import locate_corruption
 from curve_storage.block.client.restore_waiter import RestoreWaiter
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient
@@ -28,6 +29,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import (
     Cancelled,
     ChunkNotExist,
+    Corruption,
     InvalidArgument,
     NotFound,
     NotRestored,
@@ -198,6 +200,8 @@ class SnapshotReader:
             data = await self._read_restored(meta)
         except ChunkNotExist:
             return bytes(length)
+        except Corruption as error:
+            raise locate_corruption(error, self.where, chunk, meta.offset, length) from error
         return data if self._cipher is None else self._cipher.decrypt(start, data)
 
     async def _read_restored(self, meta: ChunkMeta) -> bytes:

@@ -51,9 +51,13 @@ LabelOption = Annotated[list[str] | None, typer.Option("--label", help="A KEY=VA
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the task has ended.")]
 
 
+def _describe_state(row: dict[str, Any]) -> str:
+    return "damaged" if row["state"] == "done" and row["lost_ranges"] else str(row["state"])
+
+
 BACKUP_COLUMNS = (
     Column("BACKUP", lambda r: Text(f"{r['volume_path']}@{r['name']}" if r["name"] else "-")),
-    Column("STATE", lambda r: f"{r['percent']} %" if r["state"] == "running" else styled_state(r["state"])),
+    Column("STATE", lambda r: f"{r['percent']} %" if r["state"] == "running" else styled_state(_describe_state(r))),
     Column("CREATED", lambda r: short_time(r["created"])),
     Column("SIZE", lambda r: size(r["size"] or r["used_bytes"]), right=True),
     Column("UPLOADED", lambda r: size(r["uploaded_bytes"]), right=True),
@@ -166,6 +170,9 @@ def create(
         (backup,) = backups
         sizes = f"uploaded {size(backup.uploaded_bytes)} of {size(backup.stored_bytes)}"
         _show_result(backup, output, f"Created backup {backup.volume_path}@{backup.name} ({sizes}).")
+        if backup.lost_ranges:
+            say(f"The backup is damaged: bytes {backup.lost_ranges} of the volume cannot be read.", err=True)
+            raise typer.Exit(EXIT_DAMAGED)
 
 
 def _is_filesystem_snapshot(source: str) -> bool:
@@ -364,4 +371,7 @@ async def copy_volume(config: Path | None, volume: mds_pb2.VolumeRef, sn: int, t
     """Copy a snapshot, or the volume itself if `sn` is 0, into a new volume of any pool, and wait for it."""
     async with connect_service(config) as client:
         task = await client.rpc.Copy(pb.CopyRequest(volume=volume, sn=sn, target=target))
-        return await _follow(client, task.id, f"Copying to {target.path}")
+        task = await _follow(client, task.id, f"Copying to {target.path}")
+    if task.problems:
+        say(*_list_problems(task), "What is listed above is lost and reads as zeros in the copy.", err=True)
+    return task

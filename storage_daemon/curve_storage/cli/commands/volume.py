@@ -317,6 +317,18 @@ def throttle(
     show_volume(call_mds(config, work), output)
 
 
+@app.command("label")
+def label_(
+    volume: VolumeArgument,
+    labels: Annotated[list[str], typer.Argument(metavar="KEY=VALUE...", help="An empty value removes the label.")],
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Set or remove labels of a volume."""
+    request = mds_pb2.UpdateVolumeRequest(volume=volume_ref(volume), labels=parse_labels(labels))
+    show_volume(message_to_dict(call_mds(config, lambda mds: mds.namespace.UpdateVolume(request)).volume), output)
+
+
 @app.command()
 def release(
     volume: VolumeArgument,

@@ -47,8 +47,15 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
     for volume in state.volumes:
         if volume.restore_problem:
             yield make_finding("restore_waiting", f"volume/{volume.id}", volume.restore_problem, [volume.name])
+        if volume.lost_ranges:
+            yield make_finding(
+                "volume_lacks_blocks", f"volume/{volume.id}", f"bytes {volume.lost_ranges}", [volume.name]
+            )
         if (backup := latest.get(volume.path)) and backup.state == "failed":
             yield make_finding("backup_failed", f"backup/{backup.id}", f"{backup.name}: {backup.error}", [volume.name])
+        elif backup and backup.lost_ranges:
+            evidence = f"{backup.name} lacks bytes {backup.lost_ranges}"
+            yield make_finding("backup_lacks_blocks", f"backup/{backup.id}", evidence, [volume.name])
 
 
 def _report_outage(state: ClusterState) -> Finding:

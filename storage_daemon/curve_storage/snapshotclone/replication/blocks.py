@@ -14,10 +14,12 @@ from typing import NamedTuple
 
 from curve_storage.aio.pacing import pause
 from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.corruption import salvage
 from curve_storage.block.client.snapshot_reader import CONCURRENT_SEGMENTS, ChunkChange, SnapshotReader
 from curve_storage.block.client.split import split_range
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.snapshotclone.replication.format import BATCH_BYTES, MAX_EXTENTS, Extent
+from curve_storage.model.lost_ranges import LostRanges
+from curve_storage.snapshotclone.replication.format import BATCH_BYTES, MAX_EXTENTS, Changes, Extent
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, KiB, MiB
 
 _MAX_GAP_BYTES = 32 * KiB
@@ -113,21 +115,24 @@ async def _find_data(
             await pause()
 
 
-async def read(reader: SnapshotReader, batch: Batch) -> list[Extent]:
+async def read(reader: SnapshotReader, batch: Batch) -> Changes:
     """Read the changed ranges of a batch from the snapshot, and return them with its discards, sorted by offset."""
     extents = [Extent(offset, length, b"") for offset, length in batch.discarded]
     groups = _group_nearby(batch.written)
+    lost: list[range] = []
 
     async def read_groups() -> None:
         while groups:
             group = groups.pop()
             first = group[0].offset
-            data = await reader.read(first, group[-1].end - first)
+            data, bad_blocks = await salvage(reader.read, first, group[-1].end - first)
             for each in group:
+                # A bad block between two ranges has not changed, so the other site has it.
+                lost.extend(block for block in bad_blocks if each.offset <= block.start < each.end)
                 extents.append(Extent(each.offset, each.length, data[each.offset - first : each.end - first]))
 
     await gather_or_cancel(read_groups() for _ in range(min(len(groups), _CONCURRENT_READS)))
-    return sorted(extents, key=lambda each: each.offset)
+    return Changes(batch.end, sorted(extents, key=lambda each: each.offset), str(LostRanges.of(lost)))
 
 
 def _group_nearby(ranges: Sequence[Range]) -> list[list[Range]]:

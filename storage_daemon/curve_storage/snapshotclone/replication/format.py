@@ -19,6 +19,7 @@ from msgspec import Meta
 from curve_storage.client.replications import MAX_DESCRIPTION_BYTES, MAX_GROUP_DESCRIPTION_BYTES, MAX_VOLUMES
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption
+from curve_storage.model.lost_ranges import LostText
 from curve_storage.model.standby_content import PointId
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.snapshotclone.store.format import compress, decode, decompress, pad
@@ -38,6 +39,7 @@ Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
 Count = Annotated[int, Meta(ge=0, le=1 << 62)]
 Aligned = Annotated[int, Meta(ge=0, le=1 << 62, multiple_of=BLOCK_SIZE)]
 Name = Annotated[str, Meta(max_length=MAX_KEY_LENGTH)]
+Problem = Annotated[str, Meta(max_length=MAX_PROBLEM_LENGTH)]
 Description = Annotated[str, Meta(max_length=MAX_DESCRIPTION_BYTES)]
 
 
@@ -122,6 +124,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         damage: The object of the other site's offer that it could not read, if any.
         peer: The cluster ID of the other site, once it is known.
         problem: Why the site is failing, for the other site's status.
+        volume_problems: Why the points lack some or all of the data of single volumes, by their UIDs.
     """
 
     id: Id
@@ -136,7 +139,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     damage: Damage | None = None
     peer: Name = ""
     interval_seconds: Annotated[int, Meta(gt=0, le=MAX_INTERVAL_SECONDS)] = 1
-    problem: Annotated[str, Meta(max_length=MAX_PROBLEM_LENGTH)] = ""
+    problem: Problem = ""
+    volume_problems: Annotated[dict[Id, Problem], Meta(max_length=MAX_VOLUMES)] = {}
 
     @property
     def head(self) -> PointId | None:
@@ -165,10 +169,14 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True):
-    """All changes of a volume from the offset in the object's name up to `end`, where the next object starts."""
+    """All changes of a volume from the offset in the object's name up to `end`, where the next object starts.
+
+    The extents have zeros in place of the `lost` blocks, which the sender could not read.
+    """
 
     end: Aligned
     extents: Annotated[list[Extent], Meta(max_length=MAX_EXTENTS)]
+    lost: LostText = ""
 
     def check(self, start: int, size: int) -> None:
         """Raise Corruption unless this is valid at offset `start` of a volume of `size` bytes."""

@@ -6,6 +6,7 @@ standby volume a *mark* of what it contains. `local` has the volumes, the points
 
 from __future__ import annotations
 
+from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication import holding, membership, reverting
 from curve_storage.snapshotclone.replication.records import LastPoint
@@ -29,6 +30,9 @@ async def promote(local: LocalVolumes, point: PointId, *, term: int) -> bool:
         return False
     # Volumes that are not part of this point leave the replication.
     await membership.retire_others(local, local.points[point].snapshots)
+    # The status of the replication reports lost blocks only for as long as this point exists.
+    for uid, member in local.record.active.items():
+        await local.label_lost(member, LostRanges.parse(local.points[point].label.lost.get(uid, "")))
     # The record names the points whose writes the volumes include, because the other site lets only those be
     # overwritten. Later points no longer qualify. This one must stay named after its deletion, as sent points do.
     record = local.record.returned_to(LastPoint(point, local.points[point].label.taken_ms)).with_sent_point(point)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, CurveError, NotFound
+from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.standby_content import AtPoint, Empty
 from curve_storage.snapshotclone.replication import blocks, format, holding, membership, reverting
 from curve_storage.snapshotclone.replication.format import Changes, Damage, Offer, OfferedVolume
@@ -83,6 +84,7 @@ class Receiver(Transfer):
             if not is_replacing:
                 async with self._bucket.store.hold_slot(self._state):
                     await reverting.revert(local, member, base)
+            await self._record_lost(member, LostRanges.parse(base.label.lost.get(member.uid, "") if base else ""))
             offset = 0
         while offered.has_changes and offset < offered.size:
             offset = await self._receive_objects(offer, offered, member, offset, is_replacing=is_replacing)
@@ -108,6 +110,11 @@ class Receiver(Transfer):
                     # Count the bytes towards the rate limit, which delays the next slots.
                     self._bucket.store.charge(size)
                     await blocks.write(volume, changes.extents)
+                    earlier = LostRanges.parse(self._local.record.received_lost.get(member.uid, ""))
+                    still_lost = earlier.without(
+                        range(each.offset, each.offset + each.length) for each in changes.extents
+                    )
+                    await self._record_lost(member, still_lost | LostRanges.parse(changes.lost))
                     if is_replacing:
                         # Discard the old data wherever the full copy has none, even beyond the offered size.
                         end = volume.size if changes.end == offered.size else changes.end
@@ -120,6 +127,14 @@ class Receiver(Transfer):
                 if offset == offered.size:
                     break
         return offset
+
+    async def _record_lost(self, member: Member, lost: LostRanges) -> None:
+        """Store which blocks a volume lacks. This must precede the mark of its progress."""
+        local = self._local
+        # The volumes are received concurrently, but share the record.
+        async with local.context.lock(f"lost blocks of {local.name}"):
+            updated = local.record.received_lost | {member.uid: str(lost)}
+            await local.save(replace(local.record, received_lost={uid: text for uid, text in updated.items() if text}))
 
     async def _download(self, offer: Offer, offered: OfferedVolume, offset: int) -> Changes:
         """Read and validate the changes that start at `offset`. If they are missing or unreadable, set `damage`."""

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from curve_storage.client.replications import (
     DEFAULT_INTERVAL_SECONDS,
 )
+from curve_storage.model.lost_ranges import LostText
 from curve_storage.model.standby_content import PointId
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.format import Role
@@ -103,6 +104,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         last_number: The highest number that this site has given to a point.
         sent_points: The last points that this site has offered to the other one, or from which it was promoted.
         new_path: The path of a standby volume that is being created and is not a member yet.
+        received_lost: What each standby volume lacks of the point that it is receiving or has received last, by UID.
     """
 
     settings: Settings
@@ -112,6 +114,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     last_point: LastPoint | None = None
     sent_points: tuple[PointId, ...] = ()
     new_path: str = ""
+    received_lost: dict[str, LostText] = {}
 
     @property
     def active(self) -> dict[str, Member]:

@@ -22,6 +22,7 @@ from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange
 from curve_storage.errors import NoSpace
+from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.standby_content import AtPoint, Empty, Reverting
 from curve_storage.proto import snapshots_pb2
 from curve_storage.proto.mds_pb2 import VolumeRef
@@ -132,7 +133,9 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
             async with await local.open_snapshot(snapshot) as reader:
                 changes = _list_changes(local, member, snapshot.sn) if is_own else reader.chunks()
                 async for batch in blocks.divide(reader, changes):
-                    await blocks.write(volume, await blocks.read(reader, batch))
+                    content_of_point = await blocks.read(reader, batch)
+                    await local.label_lost(member, LostRanges.parse(content_of_point.lost))
+                    await blocks.write(volume, content_of_point.extents)
     await holding.mark(local, member, content)
 
 

@@ -191,6 +191,7 @@ class Runner:
             peer=self.bucket.peer,
             interval_seconds=settings.interval_seconds,
             problem=problem[: format.MAX_PROBLEM_LENGTH],
+            volume_problems=site_facts.describe_lost_blocks(local),
         )
 
     # ---- The loop

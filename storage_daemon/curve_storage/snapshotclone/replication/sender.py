@@ -20,7 +20,7 @@ from curve_storage.model import volume_properties
 from curve_storage.proto.snapshots_pb2 import Snapshot
 from curve_storage.snapshotclone.replication import blocks, format
 from curve_storage.snapshotclone.replication.actions import Send
-from curve_storage.snapshotclone.replication.format import Changes, Offer, OfferedVolume
+from curve_storage.snapshotclone.replication.format import Offer, OfferedVolume
 from curve_storage.snapshotclone.replication.transfer import Transfer
 from curve_storage.snapshotclone.replication.volumes import Point
 
@@ -138,7 +138,7 @@ class Sender(Transfer):
             async with self._bucket.store.hold_slot(self._state):
                 # Count these bytes towards the rate limit, which delays later transfers.
                 self._bucket.store.charge(batch.size)
-                size = await self._bucket.write_changes(name, Changes(batch.end, await blocks.read(reader, batch)))
+                size = await self._bucket.write_changes(name, await blocks.read(reader, batch))
             self._on_progress()
         self._uploaded_bytes += size
         self.done_bytes += batch.size

@@ -25,6 +25,15 @@ def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
     )
 
 
+def describe_lost_blocks(local: LocalVolumes) -> dict[str, str]:
+    """Return a message for each volume that lacks blocks in the newest point, by its UID."""
+    lost = local.points[max(local.points)].label.lost if local.points else {}
+    return {
+        uid: f"the standby has zeros in bytes {ranges}, which the primary cannot read. Overwrite them there"
+        for uid, ranges in lost.items()
+    }
+
+
 def is_at_newest_point(local: LocalVolumes) -> bool:
     """Return whether all volumes are held and equal the newest complete point."""
     return bool(local.points) and local.find_marked_point() == max(local.points)

@@ -7,6 +7,7 @@ volumes at one instant.
 
 from __future__ import annotations
 
+from curve_storage.client.replications import describe_volume_problems
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.phase import find_phase
 from curve_storage.snapshotclone.replication.records import Member
@@ -57,14 +58,19 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
         point.taken_ms = last.taken_ms
         point.changed_bytes = last.changed_bytes
         point.uploaded_bytes = last.uploaded_bytes
+    problems = (peer.volume_problems if peer else {}) | own.volume_problems
     # A member is a volume's entry in the record, and its key is the name by which the user knows it.
     for member in sorted(record.members, key=lambda each: each.key):
-        _add_volume(status, local, member, with_description=with_descriptions)
+        problem = printable(problems.get(member.uid, ""))
+        _add_volume(status, local, member, problem, with_description=with_descriptions)
         _add_diverged_snapshots(status, local, member)
+    status.message = status.message or describe_volume_problems(status)
     return status
 
 
-def _add_volume(status: pb.Replication, local: LocalVolumes, member: Member, *, with_description: bool) -> None:
+def _add_volume(
+    status: pb.Replication, local: LocalVolumes, member: Member, problem: str, *, with_description: bool
+) -> None:
     """List a member's volume as replicated or as retained, if it is either."""
     if (volume := local.volumes.get(member.volume_id)) is None:
         return
@@ -85,6 +91,7 @@ def _add_volume(status: pb.Replication, local: LocalVolumes, member: Member, *, 
         encrypted=volume.encrypted,
         properties=volume.properties,
         sn=_find_last_snapshot(local, volume.id),
+        problem=problem,
     )
 
 

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.errors import NotFound, Unavailable
 from curve_storage.model.holder import ReplicationHolder
+from curve_storage.model.lost_ranges import LOST_LABEL, LostRanges, LostText
 from curve_storage.model.standby import POINT_LABEL
 from curve_storage.model.standby_content import AtPoint, PointId, StandbyContent
 from curve_storage.proto import mds_pb2, snapshots_pb2
@@ -49,11 +50,13 @@ class PointLabel(msgspec.Struct, frozen=True):
     """The label that marks snapshots as one recovery point.
 
     `volumes` has the UID of each volume and its *key*, which is the name that the user gave it, by local volume ID.
+    `lost` has the blocks that the other site could not read and that are zeros here, by UID.
     """
 
     id: PointId
     taken_ms: int
     volumes: dict[int, tuple[str, str]]
+    lost: dict[str, LostText] = {}
 
 
 @dataclass(frozen=True)
@@ -180,6 +183,14 @@ class LocalVolumes:
         content = contents.pop() if len(contents) == 1 else None
         return content.point if isinstance(content, AtPoint) else None
 
+    async def label_lost(self, member: Member, lost: LostRanges) -> None:
+        """Mark a volume as having zeros in place of lost blocks, if there are any."""
+        if lost:
+            reference = VolumeRef(id=member.volume_id)
+            earlier = (await self.context.get_volume(reference)).labels.get(LOST_LABEL, "")
+            labels = {LOST_LABEL: str(LostRanges.parse(earlier) | lost)}
+            await self._mds.namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=reference, labels=labels))
+
     # ---- Holders
 
     def content(self, member: Member) -> StandbyContent | None:
@@ -226,7 +237,9 @@ class LocalVolumes:
         # Delete the incomplete point, if any. The caller has made sure that its writes also exist elsewhere.
         incomplete = self.all_points.keys() - self.points.keys()
         await self.delete_points(incomplete)
-        label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members})
+        is_received = point.author != self.record.settings.id
+        lost = {each.uid: text for each in members if is_received and (text := self.record.received_lost.get(each.uid))}
+        label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members}, lost)
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
         await self.take_snapshots(self.snapshot_name(point), members, labels, AtPoint(point) if check_marks else None)
 

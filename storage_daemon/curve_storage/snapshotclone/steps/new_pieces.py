@@ -10,6 +10,9 @@ changed. For a volume, it contains the version of the chunk. A stored piece has 
 digest. The next backup computes the hint from the present identity and the stored digest. If the result is the same,
 the piece is unchanged and need not be read.
 
+A piece with bad blocks is stored with zeros in their place. It and its page get a random identity, so that every later
+backup reads the piece again, and either records the loss too or finds the data.
+
 A *page* is a group of consecutive pieces. Their list is stored like a piece, with a hint for the whole page.
 """
 
@@ -17,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import secrets
 from collections.abc import Sequence
 from typing import Any
 
@@ -26,7 +30,7 @@ from curve_storage.snapshotclone.steps.earlier_pages import KnownPieces
 from curve_storage.snapshotclone.steps.packs import PackWriter
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import Content, Page, Piece
-from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece, make_hint
+from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece, make_hint
 
 
 def _compress_unless_zeros(contents: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -51,11 +55,15 @@ class NewPieces:
         self._recent = {}
 
     async def store(
-        self, content: Content, batch: Sequence[SourcePiece[Any]], contents: list[bytes], known: KnownPieces
+        self,
+        content: Content,
+        batch: Sequence[SourcePiece[Any]],
+        read: Sequence[bytes | DamagedContent],
+        known: KnownPieces,
     ) -> list[Piece]:
         """Return the pieces for what was read, and add those to packs whose content is not stored yet.
 
-        `contents` has the data of each piece in `batch`, and `content` says what kind of data it is. `known` has pieces
+        `read` has the data of each piece in `batch`, and `content` says what kind of data it is. `known` has pieces
         of the previous backup and of earlier attempts at this one.
         """
 
@@ -71,6 +79,7 @@ class NewPieces:
                 return old
             return None
 
+        contents = [each.data if isinstance(each, DamagedContent) else each for each in read]
         digests = await asyncio.to_thread(lambda: [hashlib.sha256(data).digest() for data in contents])
         new = {digest: data for digest, data in zip(digests, contents, strict=True) if not find(digest)}
         compressed = await asyncio.to_thread(_compress_unless_zeros, new)
@@ -81,10 +90,12 @@ class NewPieces:
                 self._recent[digest] = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=b"")
         # Pieces with equal content share blobs, but each has its own `number` (its place in a volume) and hint.
         pieces = []
-        for each, digest in zip(batch, digests, strict=True):
+        for each, result, digest in zip(batch, read, digests, strict=True):
             stored = find(digest)
             assert stored is not None
-            pieces.append(replace(stored, number=each.number, hint=make_hint(each.identity, digest)))
+            lost = result.lost if isinstance(result, DamagedContent) else b""
+            hint = make_hint(secrets.token_bytes(16) if lost else each.identity, digest)
+            pieces.append(replace(stored, number=each.number, hint=hint, lost=lost))
         return pieces
 
     def store_listing(self, source: SourcePage[Any], pieces: list[Piece], *, is_complete: bool) -> Page:
@@ -95,7 +106,8 @@ class NewPieces:
         """
         data = format.encode_pieces(pieces)
         digest = hashlib.sha256(data).digest()
-        hint = make_hint(source.identity, digest) if is_complete else b""
+        identity = secrets.token_bytes(16) if any(piece.lost for piece in pieces) else source.identity
+        hint = make_hint(identity, digest) if is_complete else b""
         blobs = self._packs.add_blobs(format.compress(data), copies=2)
         listing = Piece(number=0, size=len(data), digest=digest, blobs=blobs, hint=hint)
         self._recent[digest] = listing

@@ -22,13 +22,14 @@ from curve_storage.errors import (
     NotFound,
     Unavailable,
 )
+from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.snapshotclone.state.tasks import TaskError
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
-from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
-from curve_storage.units import CHUNK_SIZE
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.untrusted import shell_word
 
 PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
@@ -116,13 +117,17 @@ class PieceRestorer:
             # The backup has no data here, so the pieces are zeros.
             return await self._store(numbers, {})
         try:
-            # `blobs` are the stored copies of a piece. One that has none consists of zeros.
-            pieces = [each for each in await reader.list_pieces(page) if each.blobs and each.number in numbers]
+            # `blobs` are the stored copies of a piece. One that has none consists of zeros, or is lost.
+            listed = await reader.list_pieces(page)
+            pieces = [each for each in listed if (each.blobs or each.lost) and each.number in numbers]
         except Corruption as error:
             return await self._store(numbers, dict.fromkeys(numbers, error))
 
         async def download() -> Losses:
             contents = await reader.read_pieces(page, pieces)
+            for position, (piece, content) in enumerate(zip(pieces, contents, strict=True)):
+                if piece.lost and isinstance(content, bytes):
+                    contents[position] = await self._salvage(piece, content)
             return await self._store(numbers, dict(zip((each.number for each in pieces), contents, strict=True)))
 
         # The rate limit applies neither to a read that is waiting nor to zeros, which need no download.
@@ -130,6 +135,22 @@ class PieceRestorer:
             return await download()
         async with self._run.within_limits(sum(each.size for each in pieces)):
             return await download()
+
+    async def _salvage(self, piece: Piece, content: bytes) -> bytes | Corruption:
+        """Handle a piece that had bad blocks when it was backed up. They stay unrestored, unless zeros are accepted."""
+        lost = piece.list_lost()
+        if self._run.task.partial:
+            self._run.report_lost(LostRanges.of(lost))
+            await self._run.save()
+            return content
+        start = piece.number * PIECE_BYTES
+        lost_blocks = {each.start // BLOCK_SIZE for each in lost}
+        blocks = range(start // BLOCK_SIZE, (start + len(content)) // BLOCK_SIZE)
+        for intact in _find_ranges([block for block in blocks if block not in lost_blocks]):
+            offset = intact.start * BLOCK_SIZE
+            length = len(intact) * BLOCK_SIZE
+            await _fill_range(self.writer, offset, length, content[offset - start : offset - start + length])
+        return Corruption("no replica in the original volume was intact", where=f"bytes {LostRanges.of(lost)}")
 
     async def _store(self, numbers: list[int], contents: dict[int, bytes | Corruption]) -> Losses:
         """Fill the pieces with their contents, or with zeros if they have none. Return those that stay unrestored."""
@@ -162,22 +183,15 @@ class PieceRestorer:
         for number in numbers:
             content = contents.get(number)
             parts.append(content if isinstance(content, bytes) else b"")
-        # Only the ranges with data are sent. If no piece has any, the buffer is not even built, and `ranges` is empty.
+        # Only the ranges with data are sent. If no piece has any, the buffer is not even built.
         data = b"".join(part.ljust(PIECE_BYTES, b"\0") for part in parts) if any(parts) else b""
-        offset = numbers.start * PIECE_BYTES
-        length = len(numbers) * PIECE_BYTES
-        ranges = list(nonzero_ranges(data))
-        await gather_or_cancel(self.writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges)
-        # A fill leaves restored blocks alone, so one request for the whole range zeroes just the gaps. It must come
-        # after the data, which could no longer be written afterwards.
-        if ranges != [(0, length)]:
-            await self.writer.fill_zeros(offset, length)
+        await _fill_range(self.writer, numbers.start * PIECE_BYTES, len(numbers) * PIECE_BYTES, data)
 
     def loss_error(self, cause: Corruption) -> Corruption:
         return Corruption(
             f"part of the volume cannot be read, because its backup is damaged: {cause.where}: {cause.what}",
             where=self._run.task.target.path,
-            todo=f"Repair that object, or {self._advise_partial()}",
+            todo=f"Repair the backup, overwrite that data, or {self._advise_partial()}",
         )
 
     def _advise_partial(self) -> str:
@@ -186,6 +200,16 @@ class PieceRestorer:
             f"accept zeros for what is lost: curve backup restore {shell_word(task.source.id)} "
             f"{shell_word(task.target.path)} --partial"
         )
+
+
+async def _fill_range(writer: RestoreWriter, offset: int, length: int, data: bytes) -> None:
+    """Fill a range of one chunk with `data`, or with zeros if that is empty."""
+    ranges = list(nonzero_ranges(data))
+    await gather_or_cancel(writer.fill(offset + start, memoryview(data)[start:end]) for start, end in ranges)
+    # A fill leaves restored blocks alone, so one request for the whole range zeroes just the gaps. It must come after
+    # the data, which could no longer be written afterwards.
+    if ranges != [(0, length)]:
+        await writer.fill_zeros(offset, length)
 
 
 def _find_ranges(numbers: Sequence[int]) -> list[range]:

@@ -24,6 +24,7 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.errors import CurveError
+from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.state.tasks import Task, TaskError
@@ -76,6 +77,15 @@ class TaskRun:
             log.warning("a backup is damaged", task=self.task.id, backup=self.task.source.id, problem=problem)
             problems = (*problems, problem[:300])[:MAX_LISTED_PROBLEMS]
             self.task = replace(self.task, problems=problems, problem_count=self.task.problem_count + 1)
+
+    def report_lost(self, lost: LostRanges) -> None:
+        """Record blocks that the task's result lacks, because they could not be read from the original volume."""
+        for each in lost.ranges:
+            self.report_problem(f"bytes {each.start} to {each.stop - 1}: no replica in the original volume was intact")
+        if lost:
+            source = self.task.source
+            all_lost = LostRanges.parse(source.lost_ranges) | lost
+            self.task = replace(self.task, source=replace(source, lost_ranges=str(all_lost)))
 
     async def with_retries(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Repeat a request to the backup store while its error is retryable, so that the step keeps its work.

@@ -23,18 +23,19 @@ from msgspec.structs import replace
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.crypto.encryption import Cipher
 from curve_storage.crypto.keyring import KEY_BYTES
+from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.snapshotclone.steps.earlier_pages import EarlierPages, KnownPieces
 from curve_storage.snapshotclone.steps.new_pieces import NewPieces
 from curve_storage.snapshotclone.steps.packs import PackWriter
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import Index, Page, Piece
-from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
+from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece
 
 CHECKPOINT_SECONDS = 60.0
 """How often a backup records what it has uploaded, and lets a waiting backup take its turn."""
 
-Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[list[bytes]]]
+Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[Sequence[bytes | DamagedContent]]]
 """Returns the content of pieces of the source."""
 
 
@@ -87,6 +88,7 @@ class Uploader:
         self._packs = PackWriter(run, attempt, Cipher(keys[attempt]), self._index.packs)
         self._earlier = EarlierPages(run, self._index, parent, checkpoint, unusable)
         self._new = NewPieces(self._packs)
+        self._lost = LostRanges()
         self._current: _PageInProgress | None = None
         self._checkpoint_due = run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
@@ -150,6 +152,8 @@ class Uploader:
         self._current = _PageInProgress(source, pieces)
         await gather_or_cancel(work() for _ in range(self._run.context.config.parallel_chunks))
         self._current = None
+        # A page with lost blocks is never shared whole, so every attempt finds all of them here.
+        self._lost |= LostRanges.of(block for piece in pieces.values() if piece.lost for block in piece.list_lost())
         page = self._new.store_listing(source, [pieces[position] for position in range(len(wanted))], is_complete=True)
         await self._packs.send_full()
         return page
@@ -171,6 +175,7 @@ class Uploader:
         header = replace(
             self._index.header,
             stored_bytes=sum(sizes.values()),
+            lost_ranges=str(self._lost),
             uploaded_bytes=sum(size for pack, size in sizes.items() if format.attempt_of(pack).startswith(own)),
         )
         packs = {pack: self._index.packs[pack] for page in pages for pack in page.packs()}

@@ -31,6 +31,12 @@ async def verify(run: TaskRun) -> None:
             where=f"backup {run.task.source.id}",
             todo="Make a new backup, which uploads their content again",
         )
+    if lost := index.header.lost_ranges:
+        raise Corruption(
+            f"the backup lacks data in bytes {lost}, which could not be read from its volume",
+            where=f"backup {run.task.source.id}",
+            todo="Overwrite those bytes in the volume, and make a new backup",
+        )
 
 
 async def _check_page(run: TaskRun, index: Index, page: Page) -> None:

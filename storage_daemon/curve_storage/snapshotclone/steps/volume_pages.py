@@ -15,12 +15,13 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from curve_storage.aio.pacing import cooperatively
+from curve_storage.block.client.corruption import salvage
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.steps.written_blocks import data_bytes, written_end, written_start
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content
-from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
+from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 _BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
@@ -78,16 +79,23 @@ def _list_pieces(chunks: list[ChunkChange]) -> list[VolumePiece]:
     return pieces
 
 
-async def _read_pieces(reader: SnapshotReader, pieces: Sequence[VolumePiece]) -> list[bytes]:
+async def _read_pieces(reader: SnapshotReader, pieces: Sequence[VolumePiece]) -> list[bytes | DamagedContent]:
     """Return the content of each piece, with one read for each group of adjacent ones."""
-    contents = []
+    contents: list[bytes | DamagedContent] = []
     for group in _group_adjacent(pieces):
         # The read leaves out the unwritten blocks at both ends, which are zeros. Offsets are relative to the group.
         start = written_start(group[0].origin)
         end = (len(group) - 1) * PIECE_BYTES + written_end(group[-1].origin)
-        data = bytes(start) + await reader.read(group[0].number * PIECE_BYTES + start, end - start)
+        group_offset = group[0].number * PIECE_BYTES
+        salvaged = await salvage(reader.read, group_offset + start, end - start)
+        data = bytes(start) + salvaged.data
+        lost_in_group = sum(1 << (block.start - group_offset) // BLOCK_SIZE for block in salvaged.lost)
         for offset in range(0, end, PIECE_BYTES):
-            contents.append(data[offset : offset + PIECE_BYTES].ljust(PIECE_BYTES, b"\0"))
+            content = data[offset : offset + PIECE_BYTES].ljust(PIECE_BYTES, b"\0")
+            lost = (lost_in_group >> offset // BLOCK_SIZE) & _PIECE_MASK
+            contents.append(
+                DamagedContent(content, lost.to_bytes(_BLOCKS_PER_PIECE // 8, "little")) if lost else content
+            )
     return contents
 
 

@@ -36,6 +36,7 @@ from curve_storage.errors import (
     ResourceExhausted,
 )
 from curve_storage.model.holder import TaskHolder, TaskRole
+from curve_storage.model.lost_ranges import LOST_LABEL, LostRanges
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.state.tasks import Task
@@ -107,6 +108,15 @@ async def create(run: TaskRun) -> None:
 async def fill_from_backup(run: TaskRun) -> None:
     """Write the data of the task's backup to the staged volume."""
     reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    if lost := reader.index.header.lost_ranges:
+        if not run.task.partial:
+            raise Corruption(
+                f"the backup lacks data in bytes {lost}, which could not be read from its volume",
+                where=f"backup {run.task.source.id}",
+                todo="Restore an earlier backup, or accept zeros there with --partial. With --instant instead, reads "
+                "of those blocks fail until they are overwritten",
+            )
+        run.report_lost(LostRanges.parse(lost))
     if not run.task.partial:
         # A provisioner repeats a failed restore, which should not download everything each time.
         await reader.check_known_damage()
@@ -195,7 +205,9 @@ async def fill_from_snapshot(run: TaskRun) -> None:
         async with _open_staged(run) as volume:
 
             async def copy_chunk(index: int) -> None:
-                await _write(volume, index * CHUNK_SIZE, await read_chunk(reader, chunks[index]))
+                data, lost = await read_chunk(reader, chunks[index])
+                run.report_lost(LostRanges.of(lost))
+                await _write(volume, index * CHUNK_SIZE, data)
 
             remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
             await run.transfer(remaining, sum(sizes.values()), copy_chunk)
@@ -271,9 +283,9 @@ async def publish(run: TaskRun) -> None:
     if staged.path in (volume.path, volume.original_path):
         await _fence_and_release(run)
         throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
-        await namespace.UpdateVolume(
-            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=target.labels)
-        )
+        # A caller such as the CSI driver does not see the task's problems, so the volume itself must show the loss.
+        labels = target.labels | ({LOST_LABEL: lost} if (lost := run.task.source.lost_ranges) else {})
+        await namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=labels))
         # A restore in place names the volume that occupies the target path, which goes to the trash.
         if target.replaces:
             # This deletion names a volume by its ID, so the staging path does not protect it from a deposed instance.

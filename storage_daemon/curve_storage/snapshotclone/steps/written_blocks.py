@@ -5,6 +5,7 @@ Each chunk comes with a bitmap, stored as an integer, in which bit N is set if t
 
 from __future__ import annotations
 
+from curve_storage.block.client.corruption import Salvaged, salvage
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
@@ -24,8 +25,8 @@ def written_end(bitmap: int) -> int:
     return bitmap.bit_length() * BLOCK_SIZE
 
 
-async def read_chunk(reader: SnapshotReader, chunk: ChunkChange) -> bytes:
+async def read_chunk(reader: SnapshotReader, chunk: ChunkChange) -> Salvaged:
     """Return a chunk's content up to the end of its last written block."""
     start = written_start(chunk.bitmap)
-    end = written_end(chunk.bitmap)
-    return bytes(start) + await reader.read(chunk.index * CHUNK_SIZE + start, end - start)
+    data, lost = await salvage(reader.read, chunk.index * CHUNK_SIZE + start, written_end(chunk.bitmap) - start)
+    return Salvaged(bytes(start) + data, lost)

@@ -41,8 +41,9 @@ from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import Number
 from curve_storage.model import volume_properties
 from curve_storage.model.backup_series import series_for
+from curve_storage.model.lost_ranges import LostText
 from curve_storage.model.volume_properties import VolumeProperties
-from curve_storage.units import CHUNK_SIZE, GiB, KiB, MiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB, MiB
 
 T = TypeVar("T")
 PIECE_BYTES: Final = 256 * KiB
@@ -100,6 +101,7 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
     key: str = ""
     source_encrypted: bool = False
     properties: VolumeProperties = volume_properties.DEFAULT
+    lost_ranges: LostText = ""
 
 
 class Content(IntEnum):
@@ -126,6 +128,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
         digest: The SHA-256 of its content.
         blobs: Its stored copies. Zeros have none, data has one, and pages and file metadata have two.
         hint: Lets the next backup recognize unchanged content without reading it (see `source_pages`).
+        lost: A little-endian bitmap of the blocks that could not be read from the volume. The content has zeros there.
     """
 
     number: Number
@@ -133,6 +136,14 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     blobs: Annotated[tuple[Blob, ...], Meta(max_length=2)]
     hint: bytes
+    lost: Annotated[bytes, Meta(max_length=PIECE_BYTES // BLOCK_SIZE // 8)] = b""
+
+    def list_lost(self) -> list[range]:
+        """Return the offsets in the volume of each block that the piece lacks."""
+        bitmap = int.from_bytes(self.lost, "little")
+        blocks = (block for block in range(bitmap.bit_length()) if bitmap >> block & 1)
+        starts = (self.number * PIECE_BYTES + block * BLOCK_SIZE for block in blocks)
+        return [range(start, start + BLOCK_SIZE) for start in starts]
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):

@@ -39,6 +39,13 @@ class SourcePiece(NamedTuple, Generic[T]):
     origin: T
 
 
+class DamagedContent(NamedTuple):
+    """What could be read of a piece that has bad blocks. `lost` is as in `format.Piece`."""
+
+    data: bytes
+    lost: bytes
+
+
 class SourcePage(NamedTuple, Generic[T]):
     """A group of consecutive pieces of the snapshot that is being backed up, before they are read.
 

@@ -46,11 +46,12 @@ def describe_stored(backup_id: str, stored: BackupHeader | CurveError) -> pb.Bac
 
 def abridge(backup: pb.Backup, verification: Verification | None) -> pb.LatestBackup:
     """Return the summary of a backup, with the result of the last check of its data if there has been one."""
-    fields = ("id", "name", "state", "volume_path", "created_ms", "percent", "error", "stored_bytes")
+    fields = ("id", "name", "state", "volume_path", "created_ms", "percent", "error", "stored_bytes", "lost_ranges")
     latest = pb.LatestBackup(backup=pb.Backup(**{name: getattr(backup, name) for name in fields}))
     # All backups of one volume belong to the same series.
     latest.series = format.series_of(backup.id)
     if verification:
         latest.verified_ms = verification.time_ms
         latest.damaged = verification.is_damaged
+    latest.damaged |= bool(backup.lost_ranges)
     return latest
