@@ -45,6 +45,11 @@ class SnapshotsStub:
                 request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.CreateTogetherRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.FromString,
                 _registered_method=True)
+        self.CheckReady = channel.unary_unary(
+                '/curve.snapshots.v1.Snapshots/CheckReady',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.VolumeRef.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.CheckReadyReply.FromString,
+                _registered_method=True)
         self.Get = channel.unary_unary(
                 '/curve.snapshots.v1.Snapshots/Get',
                 request_serializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotRef.SerializeToString,
@@ -104,6 +109,13 @@ class SnapshotsServicer:
 
     def CreateTogether(self, request, context):
         """Returns the new snapshots.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckReady(self, request, context):
+        """Asks no chunkserver, and ignores the limits.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -179,6 +191,11 @@ def add_SnapshotsServicer_to_server(servicer, server):
                     servicer.CreateTogether,
                     request_deserializer=curve__storage_dot_proto_dot_snapshots__pb2.CreateTogetherRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.SerializeToString,
+            ),
+            'CheckReady': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckReady,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.VolumeRef.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_snapshots__pb2.CheckReadyReply.SerializeToString,
             ),
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
@@ -280,6 +297,33 @@ class Snapshots:
             '/curve.snapshots.v1.Snapshots/CreateTogether',
             curve__storage_dot_proto_dot_snapshots__pb2.CreateTogetherRequest.SerializeToString,
             curve__storage_dot_proto_dot_snapshots__pb2.SnapshotList.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckReady(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.snapshots.v1.Snapshots/CheckReady',
+            curve__storage_dot_proto_dot_mds__pb2.VolumeRef.SerializeToString,
+            curve__storage_dot_proto_dot_snapshots__pb2.CheckReadyReply.FromString,
             options,
             channel_credentials,
             insecure,

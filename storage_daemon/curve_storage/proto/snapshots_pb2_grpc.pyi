@@ -38,6 +38,8 @@ class SnapshotsStub:
     """Returns usable snapshots, in the order of the request."""
     CreateTogether: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.CreateTogetherRequest, _snapshots_pb2.SnapshotList]
     """Returns the new snapshots."""
+    CheckReady: _grpc.UnaryUnaryMultiCallable[_mds_pb2.VolumeRef, _snapshots_pb2.CheckReadyReply]
+    """Asks no chunkserver, and ignores the limits."""
     Get: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.SnapshotRef, _snapshots_pb2.Snapshot]
     List: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.ListRequest, _snapshots_pb2.SnapshotList]
     Delete: _grpc.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]
@@ -59,6 +61,8 @@ class SnapshotsAsyncStub(SnapshotsStub):
     """Returns usable snapshots, in the order of the request."""
     CreateTogether: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.CreateTogetherRequest, _snapshots_pb2.SnapshotList]  # type: ignore[assignment]
     """Returns the new snapshots."""
+    CheckReady: _aio.UnaryUnaryMultiCallable[_mds_pb2.VolumeRef, _snapshots_pb2.CheckReadyReply]  # type: ignore[assignment]
+    """Asks no chunkserver, and ignores the limits."""
     Get: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.SnapshotRef, _snapshots_pb2.Snapshot]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.ListRequest, _snapshots_pb2.SnapshotList]  # type: ignore[assignment]
     Delete: _aio.UnaryUnaryMultiCallable[_snapshots_pb2.DeleteRequest, _mds_pb2.Empty]  # type: ignore[assignment]
@@ -89,6 +93,14 @@ class SnapshotsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_snapshots_pb2.SnapshotList, _abc.Awaitable[_snapshots_pb2.SnapshotList]]:
         """Returns the new snapshots."""
+
+    @_abc_1.abstractmethod
+    def CheckReady(
+        self,
+        request: _mds_pb2.VolumeRef,
+        context: _ServicerContext,
+    ) -> _typing.Union[_snapshots_pb2.CheckReadyReply, _abc.Awaitable[_snapshots_pb2.CheckReadyReply]]:
+        """Asks no chunkserver, and ignores the limits."""
 
     @_abc_1.abstractmethod
     def Get(

@@ -47,7 +47,7 @@ ROUTINE: Final = frozenset(
         *_methods("mds.v1.Admin", "GetStatus ListKeys ListNodes ListBrokenVolumes ReportBrokenVolumes"),
         # The leader logs the relayed call itself.
         *_methods("mds.v1.Relay", "Call"),
-        *_methods("snapshots.v1.Snapshots", "Get List Open PollFlushes FinishFlush"),
+        *_methods("snapshots.v1.Snapshots", "CheckReady Get List Open PollFlushes FinishFlush"),
         *_methods("filesystems.v1.Filesystems", "Get List Administer OpenMount ReleaseMount"),
         *_methods("filesystems.v1.Filesystems", "ReportRefusal ListRefusals"),
         *_methods("metadata.v1.Metadata", "GetState Stage"),

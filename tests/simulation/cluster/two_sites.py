@@ -138,6 +138,15 @@ class Site:
     def call(self, method: Callable[..., Awaitable[Any]], request: Any) -> Any:
         return self.do(self.admin.call(method, request))
 
+    def add_pool(self, name: str) -> StorageMachine:
+        """Start a chunkserver, create a pool with one replica on it, and return its machine."""
+        machine = StorageMachine(self.world, len(self.world.chunkservers) + 1, "x", pool=name)
+        self.world.chunkservers.append(machine)
+        machine.process.start()
+        pool = mds_pb2.CreatePoolRequest(name=name, copysets=1, replicas=1)
+        self.do(retry_until_ready(lambda: self.admin.mds.topology.CreatePool(pool, timeout=10)))
+        return machine
+
     # ---- The replication
 
     def ask(self, request: Callable[[ReplicationManager], Awaitable[Any]]) -> Any:

@@ -136,6 +136,10 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
         await record_facts(term, sorted(request.names), context)
         return reply
 
+    async def CheckReady(self, request: mds_pb2.VolumeRef, context: Context[Any, Any]) -> pb.CheckReadyReply:
+        term = await self._term_for_client(context)
+        return pb.CheckReadyReply(refusal=term.snapshots.find_refusal(term.namespace.find(request.path, request.id)))
+
     async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
         term = await self._term_for_client(context)
         # The snapshot is looked up twice, because it may be deleted during the measurement.

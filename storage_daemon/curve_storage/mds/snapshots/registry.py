@@ -33,7 +33,7 @@ from curve_storage.mds.snapshots.flushes import Flushes
 from curve_storage.mds.snapshots.limits import SnapshotLimits
 from curve_storage.mds.snapshots.taking import SnapshotTaker
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
+from curve_storage.mds.state.records import CLONING, EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.cuts import Cuts
@@ -187,6 +187,8 @@ class Snapshots:
 
         async def draft(volume: int) -> SnapshotRecord | None:
             try:
+                if self.find_refusal(self._namespace.find("", volume)):
+                    return None
                 flushed = await self.prepare(volume, labels, for_backup=for_backup)
             except (NotFound, FailedPrecondition, SnapshotSpaceFull, Unavailable):
                 return None
@@ -196,6 +198,17 @@ class Snapshots:
         async with self._context.locks.hold(*names):
             missing = [each for each in drafts if each and not self.select([each.volume], name=each.name)]
             return await self.take(missing, timeout, for_backup=for_backup) if missing else []
+
+    def find_refusal(self, entry: EntryRecord) -> str:
+        """Return why a snapshot of a volume would time out, and so hold up those of others, or an empty string."""
+        if entry.status == CLONING:
+            return "it is still being cloned or rolled back"
+        monitor = self._context.monitor
+        now = self._context.clock.monotonic()
+        copysets = (self._tables.copysets.get(key) for key in self._tables.copysets_with_layers(entry.id))
+        if not all(each and monitor.is_available(each, now, allow_handover=True) for each in copysets):
+            return f"some of its data in pool {entry.pool} is unavailable"
+        return ""
 
     def _find_existing(self, volumes: Sequence[int], name: str, group: str, unique_name: bool) -> list[SnapshotRecord]:
         """Return the snapshots of an earlier, equal request. Raise AlreadyExists if others have the name."""

@@ -13,7 +13,8 @@ publishing a `State` in the backup target, the *store*. The other site is the *p
 The peer's state may be of any age, and an action may be interrupted anywhere. Three rules make that safe:
 
 1. A site deletes a point only when both sites have had a later one, so they always have a point in common. The only
-   exception is a primary whose applications need the space, or whose volumes have all been deleted.
+   exception is a primary whose applications need the space, whose volumes have all been deleted, or that cannot upload
+   the point.
 2. A demotion ends with a point, so a standby's newest point has all that applications have written there.
 3. A standby accepts an offer only if the writes of its newest point also exist elsewhere.
 
@@ -68,7 +69,10 @@ def decide(site: Site, peer: State | None) -> Action | None:
     if offer := find_acceptable(site, peer):
         return Receive(offer)
     if send:
-        return None if is_sent else send
+        if is_sent:
+            return None
+        # The next point has the same writes, except those to the unavailable volume.
+        return DeletePoints((send.point,)) if send.point in site.unsendable_points - site.busy_points else send
     # Nothing is left to send, so at most one point is ever on its way, and an outage builds no backlog.
     has_standby = own.role == "primary" and peer is not None and peer.role == "standby"
     if has_standby and site.is_due and _keeps_points(site):
@@ -84,7 +88,7 @@ def _is_uploaded(needed: Send | None, uploaded: Offer | None) -> bool:
 def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
     """Return the points to delete, which are normally those before the newest common one (rule 1).
 
-    `busy_points` are spared, because full copies or backups are reading them.
+    `busy_points` are spared. So are those that the primary still has, one of which may be the last consistent one.
     """
     own = site.state
     common = find_common(site.state, peer)
@@ -96,7 +100,8 @@ def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
         # Keep the two newest points until the next one arrives. A failover test (a drill) may be about to clone the
         # point that was the newest a moment ago.
         points = points[:-2]
-    return tuple(each for each in points if common and each < common and each not in site.busy_points)
+    spared = site.busy_points.union(peer.points if peer and peer.role == "primary" else ())
+    return tuple(each for each in points if common and each < common and each not in spared)
 
 
 def _keeps_points(primary: Site) -> bool:

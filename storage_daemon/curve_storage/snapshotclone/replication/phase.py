@@ -17,7 +17,7 @@ from curve_storage.snapshotclone.replication import offers
 from curve_storage.snapshotclone.replication.format import State
 from curve_storage.snapshotclone.replication.runner import Runner
 from curve_storage.snapshotclone.replication.site import Site
-from curve_storage.snapshotclone.replication.volumes import LocalVolumes, is_in_use
+from curve_storage.snapshotclone.replication.volumes import is_in_use
 from curve_storage.units import format_size
 
 _Phase = tuple[pb.Phase.ValueType, str]
@@ -36,7 +36,7 @@ def find_phase(runner: Runner, site: Site) -> _Phase:
         return pb.PHASE_FAILING, runner.problem
     if conflict := _find_conflict(runner, site):
         return conflict
-    change = _find_promotion(site, peer) if site.desired_role == "primary" else _find_demotion(site, runner.local)
+    change = _find_promotion(site, peer) if site.desired_role == "primary" else _find_demotion(site, runner)
     if change:
         return change
     if own.damage:
@@ -111,12 +111,19 @@ def _find_promotion(site: Site, peer: State | None) -> _Phase | None:
     return pb.PHASE_PROMOTING, f"waiting for the final point of the other site. {remedy}, promote with --force"
 
 
-def _find_demotion(site: Site, local: LocalVolumes) -> _Phase | None:
+def _find_demotion(site: Site, runner: Runner) -> _Phase | None:
     """Return the phase of a site that should be a standby, or None if its demotion is over."""
     own = site.state
+    local = runner.local
     if site.is_forced:
         return pb.PHASE_DEMOTING, ""
     if own.role == "primary":
+        for uid, member in local.record.active.items():
+            if refusal := runner.absences.refusals.get(uid):
+                return pb.PHASE_DEMOTING, (
+                    f"waiting for {member.key}, because {refusal}. The other volumes can still be used. To move "
+                    "without it, remove it from the replication"
+                )
         active = {each.volume_id for each in local.record.active.values()}
         used = ", ".join(each.path for each in local.volumes.values() if each.id in active and is_in_use(each))
         return pb.PHASE_DEMOTING, f"waiting until no node uses {used}. Stop the applications" if used else ""

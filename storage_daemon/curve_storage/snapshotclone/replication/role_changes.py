@@ -48,7 +48,9 @@ def decide_role_change(site: Site, peer: State | None) -> Action | None:
 
 def _change_primary(site: Site, peer: State | None) -> Action | None:
     """Return a primary's next step towards its desired role, or None."""
-    if site.desired_role == "standby" and (site.is_forced or not site.is_in_use):
+    # A final point needs every volume. Without it neither site could run the applications, so they keep the volumes.
+    is_ready = not site.is_in_use and not site.has_unavailable_volume
+    if site.desired_role == "standby" and (site.is_forced or is_ready):
         return Demote(next_number(site, peer))
     # After a promotion, or a demotion that was called off, the replication still holds the volumes in place of a node,
     # so that no node can write to them. `Release` lets nodes attach them again.

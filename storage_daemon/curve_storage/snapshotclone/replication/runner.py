@@ -37,6 +37,7 @@ from curve_storage.snapshotclone.replication import (
     reverting,
     site_facts,
 )
+from curve_storage.snapshotclone.replication.absence import Absences
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.exchange import Exchange
 from curve_storage.snapshotclone.replication.format import Offer, State
@@ -47,7 +48,7 @@ from curve_storage.snapshotclone.replication.sender import Sender
 from curve_storage.snapshotclone.replication.site import Site
 from curve_storage.snapshotclone.replication.timing import Stopwatch
 from curve_storage.snapshotclone.replication.transfer import Transfer
-from curve_storage.snapshotclone.replication.volumes import LocalVolumes, is_in_use
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point, is_in_use
 from curve_storage.snapshotclone.steps.slots import TransferState
 from curve_storage.telemetry import logs
 
@@ -80,6 +81,7 @@ class Runner:
         self.is_observed = False
         self.is_removed = False
         self._clock = local.context.clock
+        self.absences = Absences(local, self._clock)
         self._schedule = PointSchedule(self._clock.monotonic)
         self._transfer_state = TransferState(is_urgent=False)
         """The priority with which this replication waits for the transfer slots that all tasks share."""
@@ -98,6 +100,12 @@ class Runner:
     @property
     def peer(self) -> State | None:
         return self.exchange.peer
+
+    @property
+    def _base(self) -> Point | None:
+        """The newest point that both sites have."""
+        common = self.local.points.keys() & (self.peer.points if self.peer else ())
+        return self.local.points[max(common)] if common else None
 
     @property
     def _seconds_until_due(self) -> float:
@@ -150,8 +158,9 @@ class Runner:
             desired_role=record.settings.desired_role,
             is_forced=record.settings.is_forced,
             is_deleting=record.settings.is_deleting,
-            # The points that full copies or backups are reading.
             busy_points=site_facts.find_busy_points(local),
+            unsendable_points=self.absences.find_unsendable(self._base),
+            has_unavailable_volume=not self.absences.refusals.keys().isdisjoint(record.active),
             # The replication *holds* a volume, as at a standby, so that no node can write to it.
             is_held=any(map(local.is_held, record.members)),
             is_in_use=any(map(is_in_use, volumes)),
@@ -191,7 +200,7 @@ class Runner:
             peer=self.bucket.peer,
             interval_seconds=settings.interval_seconds,
             problem=problem[: format.MAX_PROBLEM_LENGTH],
-            volume_problems=site_facts.describe_lost_blocks(local),
+            volume_problems=site_facts.describe_lost_blocks(local) | self.absences.find_left_out(self._base),
         )
 
     # ---- The loop
@@ -267,6 +276,8 @@ class Runner:
                 await local.delete_stray_snapshots()
             # Copy the record into the volumes' labels, from which it is rebuilt after a restore of the metadata.
             await record_labels.synchronize(local)
+            if self.error or self.absences.refusals or settings.role != settings.desired_role:
+                await self.absences.check()
             self._since_observed.restart()
         await self._update_last_point(settings)
         self.is_observed = True
@@ -308,9 +319,7 @@ class Runner:
             case actions.TakePoint(number):
                 self.exchange.check_read()
                 began = self._clock.monotonic()
-                point = await local.reserve_point(number)
-                taken_ms = int(self._clock.wall() * 1000)
-                await local.take_point(point, taken_ms, local.record.active.values(), check_marks=False)
+                await self._take_point(number)
                 self._schedule.note_taken(began)
             case actions.Send():
                 self.exchange.check_read()
@@ -349,6 +358,17 @@ class Runner:
                     await self.bucket.clear()
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
+
+    async def _take_point(self, number: int) -> None:
+        """Take a point of the volumes that can take part, and carry the last snapshots of the others."""
+        local = self.local
+        point = await local.reserve_point(number)
+        base = self._base
+        left_out = self.absences.find_left_out(base)
+        carried = self.absences.find_carried(left_out, base)
+        members = [each for uid, each in local.record.active.items() if uid not in left_out or uid in carried]
+        taken_ms = int(self._clock.wall() * 1000)
+        await local.take_point(point, taken_ms, members, check_marks=False, carried=carried.values())
 
     async def _promote(self, point: PointId, term: int) -> None:
         """Become the primary, unless the grounds for that decision have changed. `decide` is then asked again."""

@@ -100,7 +100,8 @@ class Sender(Transfer):
         is_full = not upload.base_sn
         if is_full:
             self.full_keys.append(key)
-        has_changes = await self._upload_changes(upload)
+        # A point that has left the volume out has the same snapshot as its base.
+        has_changes = upload.base_sn != snapshot.sn and await self._upload_changes(upload)
         return OfferedVolume(
             uid=upload.uid,
             key=key,

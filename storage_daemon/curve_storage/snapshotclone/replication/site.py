@@ -25,7 +25,9 @@ class Site:
         published: The state that it has recently published, if any.
         is_forced: The user has requested a change of role that does not wait for the other site or the applications.
         is_deleting: The deletion of the replication has been requested.
-        busy_points: The points that full copies or backups are reading.
+        busy_points: The points that full copies or backups are reading, or whose snapshots later points carry.
+        unsendable_points: The points that cannot be uploaded, because one of their volumes remains unavailable.
+        has_unavailable_volume: At a primary, the MDS cannot take a snapshot of some volume.
         is_held: At least one of its volumes is held.
         is_in_use: At least one of its volumes is attached to, or opened by, something other than the replication.
         is_at_head: Its volumes are held, and equal its head.
@@ -44,6 +46,8 @@ class Site:
     is_forced: bool = False
     is_deleting: bool = False
     busy_points: frozenset[PointId] = frozenset()
+    unsendable_points: frozenset[PointId] = frozenset()
+    has_unavailable_volume: bool = False
     is_held: bool = False
     is_in_use: bool = False
     is_at_head: bool = False

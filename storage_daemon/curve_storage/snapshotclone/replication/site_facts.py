@@ -15,13 +15,15 @@ from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 
 
 def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
-    """Return the points whose snapshots backups or full copies are reading."""
+    """Return the points whose snapshots backups or full copies are reading, or that later points carry."""
     tasks = local.context.table.tasks.values()
     being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
+    carried = {each for point in local.points.values() for each in point.label.carried.items()}
     return frozenset(
         key
         for key, point in local.points.items()
-        if any((each.volume_id, each.sn) in being_read for each in point.snapshots.values())
+        for snapshot in ((each.volume_id, each.sn) for each in point.snapshots.values())
+        if snapshot in being_read or (snapshot in carried and snapshot not in point.label.carried.items())
     )
 
 

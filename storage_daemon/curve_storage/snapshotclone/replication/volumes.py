@@ -50,6 +50,7 @@ class PointLabel(msgspec.Struct, frozen=True):
     """The label that marks snapshots as one recovery point.
 
     `volumes` has the UID of each volume and its *key*, which is the name that the user gave it, by local volume ID.
+    `carried` has the number of an older snapshot that stands in for each volume that was left out (see `absence`).
     `lost` has the blocks that the other site could not read and that are zeros here, by UID.
     """
 
@@ -57,6 +58,7 @@ class PointLabel(msgspec.Struct, frozen=True):
     taken_ms: int
     volumes: dict[int, tuple[str, str]]
     lost: dict[str, LostText] = {}
+    carried: dict[int, int] = {}
 
 
 @dataclass(frozen=True)
@@ -144,7 +146,8 @@ class LocalVolumes:
                         groups[each.group].append(each)
                     elif DIVERGED_LABEL in each.labels:
                         diverged.append(each)
-        points = [await self._read_point(group) for group in groups.values() if POINT_LABEL in group[0].labels]
+        snapshots = [each for group in groups.values() for each in group]
+        points = [await self._read_point(each, snapshots) for each in groups.values() if POINT_LABEL in each[0].labels]
         # After a restore of the metadata, the record may not match the volumes that were just read. The manager
         # rebuilds it and creates a new object of this class.
         if await get_restore_time(self.context) != self._restored_ms:
@@ -153,17 +156,18 @@ class LocalVolumes:
         self.diverged = diverged
         self.points = {each.label.id: each for each in points if len(each.snapshots) == len(each.label.volumes)}
         self.incomplete = self._find_incomplete(points) if self.record.settings.role == "standby" else None
-        self._snapshots = [each for group in groups.values() for each in group]
+        self._snapshots = snapshots
 
-    async def _read_point(self, group: Sequence[Snapshot]) -> Point:
+    async def _read_point(self, group: Sequence[Snapshot], all_snapshots: Sequence[Snapshot]) -> Point:
         """Return the point that a group of snapshots belongs to, with those of its snapshots that still exist."""
         label = msgspec.json.decode(group[0].labels[POINT_LABEL], type=PointLabel)
-        if len(group) < len(label.volumes):
+        if len(group) + len(label.carried) < len(label.volumes):
             # The missing snapshots may belong to volumes that have left, which a record that was recovered from labels
             # no longer lists. Ask for the whole group before calling the point incomplete.
             group = (await self._mds.snapshots.List(snapshots_pb2.ListRequest(group=group[0].group))).snapshots
+        carried = [each for each in all_snapshots if label.carried.get(each.volume_id) == each.sn]
         uids = {volume_id: uid for volume_id, (uid, _key) in label.volumes.items()}
-        return Point(label, {uids[each.volume_id]: each for each in group if each.volume_id in uids})
+        return Point(label, {uids[each.volume_id]: each for each in (*group, *carried) if each.volume_id in uids})
 
     def _find_incomplete(self, points: Sequence[Point]) -> Point | None:
         """Return the standby's newest point if snapshots of it are missing. `self.points` must be up to date."""
@@ -228,18 +232,27 @@ class LocalVolumes:
         return PointId(number, self.record.settings.id, secrets.token_hex(4))
 
     async def take_point(
-        self, point: PointId, taken_ms: int, members: Collection[Member], *, check_marks: bool
+        self,
+        point: PointId,
+        taken_ms: int,
+        members: Collection[Member],
+        *,
+        check_marks: bool,
+        carried: Collection[Snapshot] = (),
     ) -> None:
         """Take the snapshots of these volumes that make up a recovery point.
 
-        With `check_marks`, the MDS checks that the volumes are marked as containing that point.
+        With `check_marks`, the MDS checks that the volumes are marked as containing that point. The members of
+        which `carried` has an older snapshot get no new one.
         """
         # Delete the incomplete point, if any. The caller has made sure that its writes also exist elsewhere.
         incomplete = self.all_points.keys() - self.points.keys()
         await self.delete_points(incomplete)
         is_received = point.author != self.record.settings.id
         lost = {each.uid: text for each in members if is_received and (text := self.record.received_lost.get(each.uid))}
-        label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members}, lost)
+        older = {each.volume_id: each.sn for each in carried}
+        label = PointLabel(point, taken_ms, {each.volume_id: (each.uid, each.key) for each in members}, lost, older)
+        members = [each for each in members if each.volume_id not in older]
         labels = {SITE_LABEL: self.record.settings.id, POINT_LABEL: msgspec.json.encode(label).decode()}
         await self.take_snapshots(self.snapshot_name(point), members, labels, AtPoint(point) if check_marks else None)
 

@@ -1,0 +1,105 @@
+"""Find the volumes that a primary leaves out of its points, so that they do not hold up the others.
+
+A *point* is a snapshot of all volumes at one instant, and the *base* is the newest one that both sites have. A volume
+is left out in two cases:
+
+- It is in the base, and has been unavailable for GRACE_SECONDS. New points then *carry* its snapshot from the base, so
+  the standby keeps that content, and later needs only the changes since. Those points are not consistent across all
+  volumes, so both sites also keep the last one that was.
+- It is not in the base, and is unavailable or is being restored from a backup. Its full copy would delay every point.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from curve_storage.clock import Clock
+from curve_storage.model.standby_content import PointId
+from curve_storage.proto.mds_pb2 import VolumeRef
+from curve_storage.proto.snapshots_pb2 import Snapshot
+from curve_storage.snapshotclone.replication.records import Member
+from curve_storage.snapshotclone.replication.timing import Stopwatch
+from curve_storage.snapshotclone.replication.volumes import LocalVolumes, Point
+
+GRACE_SECONDS = 120.0
+"""For how long the points wait for an unavailable volume that the standby has."""
+_RESTORED_PERCENT = 99
+"""A restore stays at this progress if its backup is damaged, which must not keep the volume unprotected."""
+
+
+class Absences:
+    """The unavailable volumes of one replication.
+
+    Attributes:
+        refusals: Why the MDS cannot take a snapshot of each of those volumes, by UID, as `check` has last found.
+    """
+
+    def __init__(self, local: LocalVolumes, clock: Clock) -> None:
+        self.refusals: dict[str, str] = {}
+        self._local = local
+        self._clock = clock
+        self._since_refused: dict[str, Stopwatch] = {}
+
+    async def check(self) -> None:
+        """Ask the MDS which volumes can have a snapshot now. A standby leaves none out."""
+        local = self._local
+        refusals = {}
+        for uid, member in local.record.active.items() if local.record.settings.role == "primary" else ():
+            if refusal := (await local.context.mds.snapshots.CheckReady(VolumeRef(id=member.volume_id))).refusal:
+                refusals[uid] = refusal
+        self.refusals = refusals
+        self._since_refused = {uid: self._since_refused.get(uid) or Stopwatch.started(self._clock) for uid in refusals}
+
+    def find_left_out(self, base: Point | None) -> dict[str, str]:
+        """Return why each volume is left out of the next point, by UID. At least one volume always takes part."""
+        local = self._local
+        members = local.record.active if local.record.settings.role == "primary" else {}
+        unavailable = {
+            uid: self._describe_refusal(member, base)
+            for uid, member in members.items()
+            if uid in self.refusals and not self._is_awaited(member, base)
+        }
+        restoring = {
+            uid: "it joins the points when its restore from a backup has finished"
+            for uid, member in members.items()
+            if not _is_in(base, member) and self._is_restoring(member)
+        }
+        return next((each for each in (restoring | unavailable, unavailable) if len(each) < len(members)), {})
+
+    def find_carried(self, left_out: Collection[str], base: Point | None) -> dict[str, Snapshot]:
+        """Return the snapshots that the base has of the volumes that are left out, by UID."""
+        members = self._local.record.active
+        return {uid: base.snapshots[uid] for uid in left_out if base and _is_in(base, members[uid])}
+
+    def find_unsendable(self, base: Point | None) -> frozenset[PointId]:
+        """Return the points after the base that cannot be uploaded, because they need a volume that is left out."""
+        left_out = self.find_left_out(base).keys() & self.refusals.keys()
+        in_base = {uid: each.sn for uid, each in self.find_carried(left_out, base).items()}
+        return frozenset(
+            key
+            for key, point in self._local.points.items()
+            if (base is None or key > base.label.id)
+            and any(each.sn != in_base.get(uid) for uid, each in point.snapshots.items() if uid in left_out)
+        )
+
+    def _is_awaited(self, member: Member, base: Point | None) -> bool:
+        if base is None or not _is_in(base, member) or member.volume_id in base.label.carried:
+            return False
+        return self._since_refused[member.uid].seconds < GRACE_SECONDS
+
+    def _is_restoring(self, member: Member) -> bool:
+        volume = self._local.volumes.get(member.volume_id)
+        return volume is not None and volume.HasField("restore") and volume.restore.percent < _RESTORED_PERCENT
+
+    def _describe_refusal(self, member: Member, base: Point | None) -> str:
+        cause = f"it is left out of the points, because {self.refusals[member.uid]}"
+        if base is None or not _is_in(base, member):
+            return cause
+        last = base.snapshots[member.uid].name
+        return f"{cause}. It is consistent with the other volumes only in the snapshots {last}"
+
+
+def _is_in(point: Point | None, member: Member) -> bool:
+    snapshot = point.snapshots.get(member.uid) if point else None
+    # A volume that has been created again keeps its UID.
+    return snapshot is not None and snapshot.volume_id == member.volume_id
