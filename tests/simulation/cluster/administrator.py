@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, aclosing, suppress
 from typing import Any
 
+from curve_storage.block.chunkserver.copyset.external_payloads import MIN_BYTES
 from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
@@ -249,11 +250,13 @@ def run_scenario(
     pool_files: int = 40,
     encrypted: bool = False,
     copysets: int = 2,
+    min_external_bytes: int = MIN_BYTES,
 ) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
     world = World(5)
     world.storm = False
     world.pool_files = pool_files
+    world.min_external_bytes = min_external_bytes
     if encrypted:
         world.rotate_key()
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]

@@ -38,9 +38,10 @@ from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import instant_restore
 from curve_storage.snapshotclone.steps.background_copy import BackgroundCopy
 from curve_storage.snapshotclone.steps.piece_restorer import PieceRestorer
+from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store.backup_reader import BackupReader, PageCache
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, Page, Piece
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, MiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.world import ClientMachine
@@ -750,6 +751,67 @@ async def use_during_crashes(seed: int, admin: Administrator) -> None:
 def test_no_crash_loses_a_write_or_a_discard() -> None:
     for seed in range(3):
         run_scenario(partial(use_during_crashes, seed))
+
+
+async def change_history_during_restore(seed: int, admin: Administrator) -> None:
+    """Write, take and delete snapshots, clone and roll back at random, while single pieces arrive from the backup."""
+    rng = random.Random(seed)
+    service, _, task = await paused_restore(admin)
+    await service.runner.redirect(task.id, step="ended")
+    service.store.away = False
+    restorer = PieceRestorer(TaskRun(service.manager.context, task))
+    model = {"/new": "abcd"}
+    for step in range(25):
+        volume = rng.choice([name for name in model if "@" not in name])
+        snapshot = rng.choice([name for name in model if "@" in name] or [""])
+        operation = rng.choice(["write", "write", "discard", "snapshot", "snapshot", "fill", "pause", "crash"])
+        if snapshot and rng.random() < 0.4:
+            operation = rng.choice(["delete", "delete", "clone", "rollback"])
+        position = rng.randrange(len(OFFSETS))
+        match operation:
+            case "write" | "discard":
+                character = chr(ord("A") + step) if operation == "write" else "."
+                device = await admin.open(volume)
+                if operation == "write":
+                    await device.write(OFFSETS[position], character.encode() * BLOCK_SIZE)
+                else:
+                    await device.discard(OFFSETS[position], BLOCK_SIZE)
+                await device.close()
+                model[volume] = model[volume][:position] + character + model[volume][position + 1 :]
+            case "snapshot":
+                await admin.snapshot(f"{volume}@{step}")
+                model[f"{volume}@{step}"] = model[volume]
+            case "delete":
+                await admin.delete(snapshot)
+                del model[snapshot]
+            case "clone":
+                await admin.clone(snapshot, f"/c{step}")
+                model[f"/c{step}"] = model[snapshot]
+                if rng.random() < 0.5:
+                    await admin.call(admin.mds.snapshots.Flatten, mds_pb2.VolumeRef(path=f"/c{step}"))
+            case "rollback":
+                await admin.rollback(snapshot)
+                model[snapshot.partition("@")[0]] = model[snapshot]
+            case "fill":
+                await restorer.restore([OFFSETS[position] // PIECE_BYTES])
+            case "pause":
+                await asyncio.sleep(3)
+            case "crash":
+                await crash_all_chunkservers(admin)
+                await asyncio.sleep(8)
+    await restorer.close()
+    await service.manager.instant_restores.resume()
+    await service.finish(task.id)
+    await admin.expect(model)
+    await admin.settle()
+    await admin.expect(model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16))
+def test_random_history_during_a_restore_keeps_every_view(seed: int) -> None:
+    # With odd seeds, the data from the backup bypasses the WAL where it can.
+    run_scenario(partial(change_history_during_restore, seed), min_external_bytes=BLOCK_SIZE if seed % 2 else MiB)
 
 
 CHECKS = {
