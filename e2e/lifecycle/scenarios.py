@@ -68,6 +68,11 @@ def _voters(site: LifecycleInstallation) -> dict[str, str]:
     return {each["name"]: each["node"] for each in site.status().get("etcdMembers", []) if each["state"] == "Voter"}
 
 
+def _are_object_servers_spread(site: LifecycleInstallation) -> bool:
+    pods = site.kube_cluster.get("pods", "-n", NAMESPACE, "-l", "app.kubernetes.io/component=objectserver")["items"]
+    return len({pod["spec"].get("nodeName") for pod in pods}) == len(pods)
+
+
 def grow(site: LifecycleInstallation) -> None:
     """Grow the cluster to three nodes, and wait until no node holds two replicas of the same data."""
     new = site.kube_cluster.nodes()[1:]
@@ -79,6 +84,7 @@ def grow(site: LifecycleInstallation) -> None:
         "replicas spread across nodes", lambda: site.condition("ZonesSpread").get("reason") == "SpreadComplete", 1800
     )
     site.wait("etcd members spread across nodes", lambda: len(set(_voters(site).values())) == NODES)
+    site.wait("object servers spread across nodes", lambda: _are_object_servers_spread(site))
     site.await_healthy()
     where = {
         item["status"].get("podIP"): item["spec"]["nodeName"]
