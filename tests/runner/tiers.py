@@ -122,8 +122,8 @@ COMPILED = Stage(
     compiled=True,
     retry_timeouts=True,
 )
-# In CI, the file system's tests and the Kubernetes tests exercise the compiled build. This checks that they get it.
-_IS_COMPILED = Stage("compiled", ("tests/unit/compiled",), compiled=True)
+# In CI, the file system's tests and the Kubernetes tests exercise the compiled build, but not a chunkserver's recovery.
+_COMPILED_IN_CI = Stage("compiled", ("tests/unit/compiled", "tests/unit/block/chunkserver"), compiled=True)
 SIMULATION = Stage("simulation", ("tests/simulation", *TWO_TESTS))
 SERVICES = Stage(
     "services",
@@ -149,7 +149,7 @@ TIERS: dict[str, tuple[Stage, ...]] = {
     "quick": _select(QUICK, QUICK_TESTS, DEMO),
     "integration": (
         *_select(NOT_QUICK, UNIT, SIMULATION),
-        *_select(NOT_SLOW, _IS_COMPILED),
+        *_select(NOT_SLOW, _COMPILED_IN_CI),
         *_select(NOT_QUICK, SERVICES, PLAYGROUND, FILES),
     ),
     "kubernetes": _select(NOT_QUICK, KUBERNETES),

@@ -10,7 +10,7 @@ from curve_storage.errors import CurveError, DiskFailed, StoreReadOnly
 
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
-_NOT_THE_DISK: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, errno.EPERM)
+_NOT_THE_DISK: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, errno.EPERM, errno.EBADF)
 
 
 def is_disk_fault(error: CurveError) -> bool:

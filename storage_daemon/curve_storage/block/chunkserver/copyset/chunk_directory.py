@@ -345,7 +345,7 @@ class ChunkDirectory:
             chunk_file = ChunkFile(temporary, self.group, chunk)
             chunk_file.mark_all_bad()
             chunk_file.flush()
-            os.fdatasync(chunk_file.fd)
+            chunk_file.handle.sync()
             os.rename(temporary, path)
         except OSError:
             self._pool.recycle(temporary)
@@ -603,7 +603,7 @@ class ChunkDirectory:
             # The checkpoint repeats the write, and handles its error.
             return False
         try:
-            os.fdatasync(chunk.fd)
+            chunk.handle.sync()
         except OSError as error:
             self.sync_error = error
             return False

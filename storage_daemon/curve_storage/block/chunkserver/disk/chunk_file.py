@@ -96,12 +96,20 @@ _nowait = syscalls.RWF_NOWAIT
 
 
 class FileHandle:
-    """A file descriptor that is closed with its last reference, so a read or fsync in a thread keeps it open."""
+    """A file descriptor that is closed with its last reference, so a read or fsync in a thread keeps it open.
+
+    Compiled code drops a local variable after its last use, which in `os.fsync(handle.fd)` is before the system call.
+    Use a method instead, or pass the handle to a function, because arguments live until the call returns.
+    """
 
     __slots__ = ("fd",)
 
     def __init__(self, path: Path, flags: int = 0) -> None:
         self.fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags)
+
+    def sync(self) -> None:
+        """Make the file's data durable. May raise OSError."""
+        os.fdatasync(self.fd)
 
     def __del__(self) -> None:
         fd = getattr(self, "fd", -1)
@@ -556,9 +564,8 @@ def _with_checksum(record: bytes, padded_size: int) -> bytes:
 
 def prefetch_head(path: Path) -> None:
     """Read a chunk file's header and checksum table into the page cache, ignoring errors. Call this in a thread."""
-    with suppress(OSError):
-        handle = FileHandle(path)
-        os.pread(handle.fd, DATA_START, 0)
+    with suppress(OSError), path.open("rb") as file:
+        os.pread(file.fileno(), DATA_START, 0)
 
 
 def read_buffer(length: int) -> bytearray | memoryview:
