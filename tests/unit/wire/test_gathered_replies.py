@@ -9,8 +9,10 @@ import pytest
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import ANY, Request, Server, ServerConnection
+from tests.unit.compiled.detection import is_compiled
 
 
+@pytest.mark.skipif(is_compiled(ServerConnection), reason="compiled code does not call a replaced method")
 async def test_urgent_replies_wait_only_while_they_are_gathered(monkeypatch: pytest.MonkeyPatch) -> None:
     requests: asyncio.Queue[Request] = asyncio.Queue()
     server = Server(verifier=None)

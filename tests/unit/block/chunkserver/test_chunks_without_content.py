@@ -16,7 +16,7 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, HEADER_SIZE, ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, HEADER_SIZE
 from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.space import deferred_drain as relief_module
@@ -496,7 +496,7 @@ async def test_lost_file_does_not_read_as_zeros_after_a_crash_before_its_replace
     restart(group)
     if is_interrupted:
         with monkeypatch.context() as patch, pytest.raises(SystemExit):
-            patch.setattr(ChunkFile, "flush", Mock(side_effect=SystemExit))
+            patch.setattr(os, "fdatasync", Mock(side_effect=SystemExit))
             group.mine.chunks.materialize(1)
     else:
         assert group.mine.chunks.materialize(1)

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from curve_storage.block.chunkserver.copyset import chunk_directory, state_machine
+from curve_storage.block.chunkserver.copyset import state_machine
 from curve_storage.block.chunkserver.disk import chunk_file
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import read as read_any
 from curve_storage.consensus.api import Membership
@@ -52,6 +52,7 @@ from tests.unit.block.chunkserver.data_port_node import (
 )
 from tests.unit.block.chunkserver.replica_pair import copied
 from tests.unit.block.chunkserver.single_replica import Replica
+from tests.unit.block.chunkserver.system_call_faults import miss_page_cache
 from tests.unit.block.chunkserver.test_state_machine import apply
 
 __all__ = ["running_node"]
@@ -155,10 +156,16 @@ async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
     await write(node, channel, 1, 0, block(1))
     await node.machine.checkpoint()
     node.machine.load()
-    opened = Mock(wraps=ChunkFile.open)
-    opened_in_thread = Mock(wraps=chunk_directory._open_ahead)
-    monkeypatch.setattr(ChunkFile, "open", opened)
-    monkeypatch.setattr(chunk_directory, "_open_ahead", opened_in_thread)
+    in_executor: list[bool] = []
+    pread = os.pread
+
+    def record_reader(descriptor: int, length: int, position: int) -> bytes:
+        if (position, length) == (0, DATA_START):
+            # The executors of this node run their work inline, within `submit`.
+            in_executor.append("submit" in [frame.name for frame in traceback.extract_stack()])
+        return pread(descriptor, length, position)
+
+    monkeypatch.setattr(os, "pread", record_reader)
     if kind is MessageType.CHUNK_READV:
         meta = VECTOR.pack(node.parts.GROUP, 5, 1, 1, 0, 1) + EXTENT.pack(1, 0, 0, BLOCK_SIZE)
         assert bytes(await call(channel, kind, meta)) == block(1)
@@ -167,7 +174,7 @@ async def test_chunk_owner_check_does_not_block_event_loop_on_disk(
         assert not node.machine.chunks.exists(1)
     else:
         assert await read(node, channel, 1, 0, BLOCK_SIZE) == block(1)
-    assert opened.call_count == opened_in_thread.call_count == 1
+    assert in_executor == [True]
 
 
 async def test_deferred_writes_are_served_to_peers_but_do_not_count_as_stored(node: Node) -> None:
@@ -234,7 +241,7 @@ async def test_fetch_that_a_raft_snapshot_interrupts_does_not_report_written_blo
         await copied(sender, SimpleNamespace(machine=node.machine))
         return await track_read(reading)
 
-    monkeypatch.setattr(ChunkFile, "read_cached", lambda *_: None)
+    miss_page_cache(monkeypatch)
     monkeypatch.setattr(node.machine.context.threads, "track_read", install_during_read)
     request = msgspec.msgpack.encode(FetchRequest(node.machine.group, 3, 0, BLOCK_SIZE, 3, deferred=True))
     assert await call(node.client("cluster"), MessageType.CHUNK_FETCH, request) == block(3)

@@ -17,11 +17,9 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver.copyset import state_machine
-from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory
 from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk import checked_read
-from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile, FileHandle
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FileHandle
 from curve_storage.block.chunkserver.disk.open_limit import ProcessLimits, open_file_limit, process_limits
 from curve_storage.block.chunkserver.disk.threads import DiskThreads
 from curve_storage.block.chunkserver.integrity import verified_read
@@ -36,6 +34,7 @@ from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import Keyring
 from tests.unit.block.chunkserver.data_port_node import Node, block, call, read, vector, write
+from tests.unit.block.chunkserver.system_call_faults import miss_page_cache, refuse_writes
 from tests.unit.block.chunkserver.test_state_machine import apply, content
 
 
@@ -352,7 +351,7 @@ async def test_blocks_of_a_repair_that_runs_out_of_space_are_synced(
     file = machine.chunks.get(1)
     file.mark_bad([0, 1])
     await machine.checkpoint()
-    monkeypatch.setattr(ChunkDirectory, "has_space", lambda _self, _chunk, offset, _length: offset == 0)
+    refuse_writes(monkeypatch, lambda _, position: position == DATA_START + BLOCK_SIZE)
     with pytest.raises(StoreReadOnly):
         machine.install(1, 0, [1, 1], block(1) + block(2), [0, 1])
     assert file.bad == {1}
@@ -385,11 +384,7 @@ async def test_read_whose_file_is_closed_again_and_again_reports_no_corruption(
     write_to_chunks(machine, parts, 1)
     await machine.checkpoint()
 
-    def close_instead_of_reading(file: ChunkFile, *_: object) -> bool:
-        machine.chunks.close(file)
-        return False
-
-    monkeypatch.setattr(ChunkFile, "_read_nowait", close_instead_of_reading)
+    miss_page_cache(monkeypatch, on_miss=lambda: machine.chunks.close(machine.chunks.get(1)))
     with pytest.raises(Unavailable):
         await verified_read.read(machine, 1, 0, BLOCK_SIZE, repairer=None)
 
@@ -453,7 +448,7 @@ class SlowDisk:
         self._loop_thread = threading.get_ident()
         patch.setattr(os, "pread", self._slowly(os.pread))
         patch.setattr(os, "preadv", self._slowly(os.preadv))
-        patch.setattr(ChunkFile, "_read_nowait", lambda *_: False)
+        miss_page_cache(patch)
 
     def _slowly(self, system_call: Callable[..., Any]) -> Callable[..., Any]:
         def slow(descriptor: int, *arguments: Any) -> Any:
@@ -546,9 +541,15 @@ async def test_block_that_is_rewritten_while_a_thread_reads_it_is_not_taken_for_
 ) -> None:
     node = real_node
     held = HeldCall(lambda: None)
-    read_now = checked_read.read_blocking_into
-    monkeypatch.setattr(checked_read, "read_blocking_into", lambda *arguments: (read_now(*arguments), held()))
-    monkeypatch.setattr(ChunkFile, "_read_nowait", lambda *_: False)
+    preadv = os.preadv
+
+    def read_and_wait(*arguments: Any) -> int:
+        count = preadv(*arguments)
+        held()
+        return count
+
+    monkeypatch.setattr(os, "preadv", read_and_wait)
+    miss_page_cache(monkeypatch)
     checking = asyncio.ensure_future(node.machine.find_bad_blocks(1, 0, 1))
     assert await asyncio.to_thread(held.entered.wait, 30)
     await write(node, node.client(), 1, 0, block(77))

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import random
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.disk import chunk_file
-from curve_storage.consensus.api import Buffer, SnapshotPiece
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.errors import Aborted, Corruption, StoreReadOnly, Unavailable
 from curve_storage.units import BLOCK_SIZE
 from tests.unit.block.chunkserver.replica_group import Group, block
+from tests.unit.block.chunkserver.system_call_faults import refuse_writes
 from tests.unit.block.chunkserver.test_chunks_without_content import restart
 
 
@@ -41,7 +41,7 @@ async def test_block_whose_repair_found_no_space_still_needs_a_current_peer(
 ) -> None:
     group.rot(3, 1)
     with monkeypatch.context() as patch:
-        patch.setattr(chunk_file, "write_buffered", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        refuse_writes(patch, lambda *_: True)
         with pytest.raises(StoreReadOnly):
             await group.read(3, 1, 1)
     group.replicas.down.add(3)
@@ -97,14 +97,12 @@ class RandomHistory:
         # The values that each block has had. An unwritten block has the value 0.
         self._values = [[0] for _ in range(self.BLOCKS)]
         self._is_full = False
-        write_buffered = chunk_file.write_buffered
 
-        def write_unless_full(descriptor: int, data: Buffer, position: int) -> None:
-            if self._is_full and Path(os.readlink(f"/proc/self/fd/{descriptor}")).parent == group.mine.path:
-                raise OSError(errno.ENOSPC, "full")
-            write_buffered(descriptor, data, position)
+        def is_full(descriptor: int, position: int) -> bool:
+            is_mine = Path(os.readlink(f"/proc/self/fd/{descriptor}")).parent == group.mine.path
+            return self._is_full and is_mine and position >= DATA_START and position % BLOCK_SIZE == 0
 
-        patch.setattr(chunk_file, "write_buffered", write_unless_full)
+        refuse_writes(patch, is_full)
         group.replicas.before = self._during_fetch
         # A block that stays written keeps the chunk from being freed.
         self._append(group.parts.write(3, self.BLOCKS * BLOCK_SIZE, block(1), 1))

@@ -10,11 +10,12 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import raft_snapshot_source
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import Unavailable
 from curve_storage.units import BLOCK_SIZE
 from tests.unit.block.chunkserver.replica_group import Group, block
+from tests.unit.block.chunkserver.system_call_faults import refuse_writes
 
 
 async def copied(source: Copyset, target: Copyset) -> None:
@@ -67,12 +68,7 @@ async def test_bad_block_is_repaired_before_it_is_sent_although_its_chunk_has_a_
     group.write(1, 0, 1, 2)
     file = group.mine.chunks.get(1)
     file.mark_bad([0])
-    write = ChunkFile.write
-
-    def refuse_block_1(self: ChunkFile, offset: int, data: bytes) -> bool:
-        return (self, offset) != (file, BLOCK_SIZE) and write(self, offset, data)
-
-    monkeypatch.setattr(ChunkFile, "write", refuse_block_1)
+    refuse_writes(monkeypatch, lambda *place: place == (file.fd, DATA_START + BLOCK_SIZE))
     group.write(1, 1, 22, nodes=(1, 3))
     assert group.mine.deferred.chunks() == [1]
     await copied(group.mine, group.machines[2])

@@ -14,6 +14,7 @@ from curve_storage.units import CHUNK_SIZE, GiB, KiB
 from curve_storage.wire.connection import FrameConnection
 from curve_storage.wire.messages import ChunkMeta, MessageType
 from tests.unit.block.client.fake_cluster import FakeCluster, Fault
+from tests.unit.compiled.detection import is_compiled
 
 BLOCK = 4 * KiB
 
@@ -82,6 +83,7 @@ async def test_requests_from_one_loop_iteration_are_batched(fake: FakeCluster) -
     await volume.close()
 
 
+@pytest.mark.skipif(is_compiled(FrameConnection), reason="compiled code does not call a replaced method")
 async def test_batches_for_one_chunkserver_share_a_write_to_the_socket(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
