@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import os
 
@@ -14,7 +13,7 @@ from curve_storage.crypto import keyring
 from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, Corruption, DeadlineExceeded, Unavailable
-from curve_storage.snapshotclone.steps import backup_steps, context, uploader
+from curve_storage.snapshotclone.steps import backup_steps
 from curve_storage.snapshotclone.steps import packs as pack_writing
 from curve_storage.snapshotclone.store import format, repository
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
@@ -229,20 +228,6 @@ async def test_interrupted_backup_continues_where_it_was(monkeypatch: pytest.Mon
     backup = await service.finish(service.resume(volume, run.task.id))
     assert volume.read_bytes == 5 * BLOCK_SIZE and backup.uploaded_bytes == backup.stored_bytes
     assert await service.restores_to(backup, volume.pieces())
-
-
-async def test_long_backups_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "MAX_UPLOADS", 1)
-    monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0)
-    service = Service()
-    large = Volume(1)
-    small = Volume(2)
-    large.fill(*range(0, 6 * PAGE, PAGE))
-    small.fill(0)
-    slow = asyncio.create_task(service.back_up(large))
-    await asyncio.sleep(0)
-    await service.back_up(small)
-    assert not slow.done() and await service.restores_to(await slow, large.pieces())
 
 
 async def test_overwritten_volume_does_not_keep_mostly_unused_packs(

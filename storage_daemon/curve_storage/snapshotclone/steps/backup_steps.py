@@ -12,13 +12,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from curve_storage.errors import Aborted, Corruption, CurveError, NotFound, PermissionDenied
 from curve_storage.snapshotclone.steps.packs import choose_packs_to_retire
-from curve_storage.snapshotclone.steps.task_run import TaskRun
+from curve_storage.snapshotclone.steps.task_run import TaskRun, TurnEnded
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Index
@@ -33,8 +33,6 @@ _MAX_LOST_UPLOADS = 3
 
 Source = Callable[[TaskRun, Uploader], Awaitable[None]]
 """Adds the whole content of a task's snapshot to an uploader."""
-TakeTurn = Callable[[], Awaitable[None]]
-"""Frees the backup's upload slot if it has one, and waits for another, so that waiting backups get their turn."""
 
 
 # ---- Uploading
@@ -43,23 +41,20 @@ TakeTurn = Callable[[], Awaitable[None]]
 async def upload(source: Source, run: TaskRun) -> None:
     """Upload the data that the backup target lacks, and then the backup's index."""
     # A backup that waits for the previous one of its volume can share that one's data.
-    async with run.context.lock(format.series_of(run.task.id)), AsyncExitStack() as slot:
-
-        async def take_turn() -> None:
-            await slot.aclose()
-            await slot.enter_async_context(run.upload_turn())
-
-        await take_turn()
-        # An earlier attempt may have been interrupted after it had written the index.
-        index = await _read_own_index(run)
-        if index is None:
-            index = await _upload_new_backup(source, run, take_turn)
+    async with run.context.lock(format.series_of(run.task.id)):
+        index: Index | None = None
+        while index is None:
+            # Each turn is an attempt of its own, so a backup that waits for the next one keeps nothing in memory.
+            with suppress(TurnEnded):
+                async with run.upload_turn():
+                    # An earlier attempt may have been interrupted after it had written the index.
+                    index = await _read_own_index(run) or await _upload_new_backup(source, run)
         await run.save(source=index.header)
 
 
-async def _upload_new_backup(source: Source, run: TaskRun, take_turn: TakeTurn) -> Index:
+async def _upload_new_backup(source: Source, run: TaskRun) -> Index:
     """Upload a backup that has no index yet, and return its index as it is read back from the store."""
-    uploader = await _create_uploader(run, take_turn)
+    uploader = await _create_uploader(run)
     try:
         await source(run, uploader)
     except CurveError as error:
@@ -73,7 +68,7 @@ async def _upload_new_backup(source: Source, run: TaskRun, take_turn: TakeTurn) 
     if retired_packs:
         # If the second pass is interrupted, the next attempt need not repeat the first.
         await uploader.write_checkpoint()
-        index = await _repack(source, run, index, retired_packs, take_turn)
+        index = await _repack(source, run, index, retired_packs)
 
     # A store can accept an object and then lose it. The index must not promise data that is missing.
     if await run.with_retries(_find_unusable_packs, run, index):
@@ -87,7 +82,7 @@ async def _upload_new_backup(source: Source, run: TaskRun, take_turn: TakeTurn) 
     return stored_index
 
 
-async def _repack(source: Source, run: TaskRun, index: Index, retired_packs: set[bytes], take_turn: TakeTurn) -> Index:
+async def _repack(source: Source, run: TaskRun, index: Index, retired_packs: set[bytes]) -> Index:
     """Upload again what the backup has in packs that it hardly uses, so that those can be deleted eventually.
 
     This is a second pass over the source, which shares everything else with the result of the first pass. It stores no
@@ -98,7 +93,6 @@ async def _repack(source: Source, run: TaskRun, index: Index, retired_packs: set
         parent=index,
         checkpoint=Index(index.header),
         unusable=retired_packs,
-        take_turn=take_turn,
         stores_checkpoints=False,
     )
     await source(run, uploader)
@@ -148,7 +142,7 @@ def _count_lost_upload(run: TaskRun) -> CurveError:
 # ---- Finding what can be shared
 
 
-async def _create_uploader(run: TaskRun, take_turn: TakeTurn) -> Uploader:
+async def _create_uploader(run: TaskRun) -> Uploader:
     """Return an uploader that continues from the task's checkpoint and shares the intact packs of its parent."""
     repository = run.context.repository
     header = replace(run.task.source, key=repository.sealer.active_key)
@@ -163,7 +157,7 @@ async def _create_uploader(run: TaskRun, take_turn: TakeTurn) -> Uploader:
 
     unusable = await _find_unusable_packs(run, parent, checkpoint)
     unusable |= await _verify_sample(run, parent, unusable)
-    return Uploader(run, parent, checkpoint, unusable, take_turn)
+    return Uploader(run, parent, checkpoint, unusable)
 
 
 async def _resume_checkpoint(run: TaskRun, header: BackupHeader) -> Index:

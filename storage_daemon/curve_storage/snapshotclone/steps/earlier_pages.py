@@ -96,9 +96,6 @@ class EarlierPages:
             similar.append(page)
         return await self._load(similar)
 
-    def drop_cache(self) -> None:
-        self._cache = {}
-
     def _can_share(self, page: Page, source: SourcePage[Any]) -> bool:
         return (
             page.content == source.content

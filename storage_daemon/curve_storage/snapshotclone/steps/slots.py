@@ -10,10 +10,12 @@ counts as stuck until one of its transfers completes in time.
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from curve_storage.aio.repeat import idle, note_progress
 
@@ -25,6 +27,58 @@ _URGENT_PAUSE_SECONDS = 1.0
 """A restore keeps its precedence for this long between two transfers."""
 _POLL_SECONDS = 0.05
 SlotKind = Literal["normal", "spare", "retry"]
+Rank = tuple[int, ...]
+"""A position in a queue. The lowest rank is served first, and equal ranks in the order of their arrival."""
+
+
+class _Waiter(NamedTuple):
+    rank: Rank
+    arrival: int
+    admitted: asyncio.Future[None]
+
+
+class RankedSemaphore:
+    """A semaphore that admits its waiters by rank. `get_limit` returns how many may hold it, which can change."""
+
+    def __init__(self, get_limit: Callable[[], int]) -> None:
+        self._get_limit = get_limit
+        self._holders = 0
+        self._waiters: list[_Waiter] = []
+        self._arrivals = itertools.count()
+
+    async def acquire(self, rank: Rank = ()) -> None:
+        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiters, _Waiter(rank, next(self._arrivals), admitted))
+        self._admit()
+        try:
+            await admitted
+        except asyncio.CancelledError:
+            # The cancellation may have come after the admission.
+            if not admitted.cancelled():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        self._holders -= 1
+        self._admit()
+
+    @asynccontextmanager
+    async def hold(self, rank: Rank = ()) -> AsyncIterator[None]:
+        await self.acquire(rank)
+        try:
+            yield
+        finally:
+            self.release()
+
+    def has_waiter_before(self, rank: Rank) -> bool:
+        return any(each.rank < rank and not each.admitted.cancelled() for each in self._waiters)
+
+    def _admit(self) -> None:
+        while self._waiters and self._holders < self._get_limit():
+            admitted = heapq.heappop(self._waiters).admitted
+            if not admitted.cancelled():
+                self._holders += 1
+                admitted.set_result(None)
 
 
 class Slots:
@@ -35,30 +89,47 @@ class Slots:
 
     Attributes:
         queued: The number of callers that are waiting for a slot.
+        held: The slots that are in use, beginning with the one that has been so for longest.
     """
 
     def __init__(self, count: int, *, spare: int, retry: int) -> None:
-        self._normal = asyncio.Semaphore(count)
+        self._count = count
+        self._normal = RankedSemaphore(lambda: count)
         self._retry = asyncio.Semaphore(retry)
         self.free_spares = spare
         self.queued = 0
+        self.held: list[HeldSlot] = []
 
     @asynccontextmanager
-    async def hold(self, was_stuck: Callable[[], bool]) -> AsyncIterator[HeldSlot]:
+    async def hold(self, was_stuck: Callable[[], bool], rank: Rank = ()) -> AsyncIterator[HeldSlot]:
         """Hold a slot, which is a retry slot if `was_stuck` returns true."""
         self.queued += 1
         try:
-            slot = HeldSlot(self, await self._acquire(was_stuck))
+            slot = HeldSlot(self, await self._acquire(was_stuck, rank))
         finally:
             self.queued -= 1
+        self.held.append(slot)
         try:
             yield slot
         finally:
+            self.held.remove(slot)
             self.release(slot.kind)
 
-    async def _acquire(self, was_stuck: Callable[[], bool]) -> SlotKind:
+    def should_give_up(self, slot: HeldSlot, rank: Rank) -> bool:
+        """Return whether long work, which now has this rank, should free its slot and queue again.
+
+        The work that has run longest keeps half of the slots until it ends, so that equal jobs finish one after another
+        instead of all at the end. The other half goes to the lowest ranks, so that long jobs cannot keep out the rest.
+        """
+        # The spare and retry slots are few, and work that has recovered no longer needs one.
+        if slot.kind != "normal":
+            return self.queued > 0
+        normal = [each for each in self.held if each.kind == "normal"]
+        return slot not in normal[: self._count // 2] and self._normal.has_waiter_before(rank)
+
+    async def _acquire(self, was_stuck: Callable[[], bool], rank: Rank) -> SlotKind:
         if not was_stuck():
-            await self._normal.acquire()
+            await self._normal.acquire(rank)
             # The work may have become stuck elsewhere while this call waited.
             if not was_stuck():
                 return "normal"
@@ -75,7 +146,7 @@ class Slots:
             self.free_spares += 1
 
 
-@dataclass
+@dataclass(eq=False)
 class HeldSlot:
     """The slot that one piece of work occupies."""
 

@@ -4,8 +4,9 @@ A *task* is the record in etcd of a backup, restore or copy, which runs as a seq
 `TaskRun`. Two limits apply to it:
 
 - Each transfer of a chunk needs a *transfer slot*, and is subject to the rate limit.
-- A backup needs an *upload slot* for as long as it buffers data. It holds the slot for one *turn*, which ends when it
-  records its progress in the backup target as a *checkpoint*. A few *spare* slots are only for stuck backups.
+- A backup needs an *upload slot* for as long as it buffers data. Its *turn* with the slot normally lasts until it is
+  complete. A long backup may have to give way after it has recorded its progress in the backup target as a
+  *checkpoint*. A few *spare* slots are only for stuck backups.
 
 A backup or copy reads from a snapshot. Unless the request names one, the task has a *temporary* snapshot, which it
 deletes afterwards. The CSI driver may have taken (*reserved*) that snapshot in advance.
@@ -29,18 +30,24 @@ from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.state.tasks import Task, TaskError
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
-from curve_storage.snapshotclone.steps.slots import HeldSlot, TransferState
+from curve_storage.snapshotclone.steps.slots import HeldSlot, Rank, TransferState
 from curve_storage.telemetry import logs, metrics
 
 T = TypeVar("T")
 SAVE_INTERVAL_SECONDS = 1.0
 FAILING_TURN_SECONDS = 60.0
 """How long a backup may repeat one request in its slot while other backups wait for a slot."""
+CHECKPOINTS_PER_TURN = 5
+"""After each this many checkpoints, a backup ranks behind those that have uploaded for less time."""
 MAX_LISTED_PROBLEMS = 500
 _transferred = metrics.counter(
     "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
 )
 log = logs.get("snapshotclone")
+
+
+class TurnEnded(Exception):
+    """A backup must free its upload slot and its memory, and continue from its checkpoint in its next turn."""
 
 
 class TaskRun:
@@ -56,6 +63,7 @@ class TaskRun:
         """How often the backup target has lost objects that this run had uploaded."""
         self.transfer_state = TransferState(is_urgent=task.kind in ("restore", "copy", "clone"))
         self._upload_slot: HeldSlot | None = None
+        self._checkpoints = 0
         self._saved_at = context.clock.monotonic()
 
     async def save(self, **changes: Any) -> None:
@@ -118,12 +126,22 @@ class TaskRun:
     @asynccontextmanager
     async def upload_turn(self) -> AsyncIterator[None]:
         """Hold an upload slot for one turn. Backups that are retrying after an error queue separately from the rest."""
-        async with self.context.uploads.hold(was_stuck=lambda: self.waiting is not None) as slot:
+        async with self.context.uploads.hold(lambda: self.waiting is not None, self._upload_rank) as slot:
             self._upload_slot = slot
             try:
                 yield
             finally:
                 self._upload_slot = None
+
+    @property
+    def _upload_rank(self) -> Rank:
+        return self._checkpoints // CHECKPOINTS_PER_TURN, self.task.created_ms
+
+    def count_checkpoint(self) -> None:
+        """Note that the backup has recorded new progress. Raise TurnEnded if it must now give way to another."""
+        self._checkpoints += 1
+        if self._upload_slot and self.context.uploads.should_give_up(self._upload_slot, self._upload_rank):
+            raise TurnEnded
 
     @asynccontextmanager
     async def within_limits(self, size: int) -> AsyncIterator[None]:

@@ -33,7 +33,7 @@ from curve_storage.snapshotclone.store.format import Index, Page, Piece
 from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece
 
 CHECKPOINT_SECONDS = 60.0
-"""How often a backup records what it has uploaded, and lets a waiting backup take its turn."""
+"""How often a backup records what it has uploaded, and checks whether it must give way to another."""
 
 Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[Sequence[bytes | DamagedContent]]]
 """Returns the content of pieces of the source."""
@@ -62,7 +62,6 @@ class Uploader:
         parent: The backup with which to share packs. It may have no pages.
         checkpoint: What earlier attempts have uploaded.
         unusable: The packs of those two that are damaged, missing or being retired. Their pieces are uploaded again.
-        take_turn: Lets waiting backups upload, and returns when this one may go on. It follows periodic checkpoints.
         stores_checkpoints: False for a second pass over a finished upload, which moves pieces out of packs that are
             being retired. Its checkpoints would replace the complete one of the first pass.
     """
@@ -73,13 +72,11 @@ class Uploader:
         parent: Index,
         checkpoint: Index,
         unusable: set[bytes],
-        take_turn: Callable[[], Awaitable[None]],
         *,
         stores_checkpoints: bool = True,
     ) -> None:
         self._stores_checkpoints = stores_checkpoints
         self._run = run
-        self._take_turn = take_turn
         # Each attempt has an ID, which is part of the IDs of the packs that it writes.
         attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
         # Each attempt also has its own key. The index needs those of earlier attempts too, to share their packs.
@@ -93,16 +90,21 @@ class Uploader:
         self._checkpoint_due = run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
     async def add(self, source: SourcePage[Any], read: Read) -> None:
-        """Add the next page (group of data pieces) of the snapshot to the backup, and upload what has changed in it."""
+        """Add the next page (group of data pieces) of the snapshot to the backup, and upload what has changed in it.
+
+        Raises:
+            TurnEnded: The backup must give way to another, and has recorded its progress.
+        """
         found = await self._earlier.match(source)
         page = await self._build(source, read, found) if isinstance(found, KnownPieces) else found
         self._index.pages.append(page)
         await self._run.advance(source.progress_bytes)
         if self._run.context.clock.monotonic() >= self._checkpoint_due:
+            # A turn that ended without recorded progress would be repeated for ever.
+            has_progress = self._stores_checkpoints and self._new.has_stored_any
             await self.write_checkpoint()
-            # A backup that waits for its next turn should hold little memory.
-            self._earlier.drop_cache()
-            await self._take_turn()
+            if has_progress:
+                self._run.count_checkpoint()
             self._checkpoint_due = self._run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
     async def write_checkpoint(self) -> None:
