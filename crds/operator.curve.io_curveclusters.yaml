@@ -503,7 +503,7 @@ spec:
                       type: string
                   count:
                     default: 1
-                    description: Number of pods, of which one is active
+                    description: Number of pods, which share the work of backups and restores
                     maximum: 7
                     minimum: 1
                     type: integer
@@ -511,7 +511,7 @@ spec:
                     maxLength: 32
                     pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
                     type: string
-                    description: Limit on the data that all tasks together transfer. Defaults to 128Mi
+                    description: Limit on the data that each pod transfers. Defaults to 128Mi
                   serviceAccountName:
                     maxLength: 253
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$

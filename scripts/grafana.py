@@ -169,6 +169,7 @@ BOARDS = [
             Chart("Stopped tasks per hour", "short", hourly("curve_snapshotclone_stopped_tasks_total", "reason")),
             Chart("Task throughput", "binBps", rate("curve_snapshotclone_transferred_bytes_total", "kind")),
             Chart("Upload throughput", "binBps", rate("curve_snapshotclone_uploaded_bytes_total")),
+            Chart("Transfers by other pods", "ops", rate("curve_snapshotclone_shared_transfers_total", "result")),
             Chart("Shared files per hour", "short", hourly("curve_snapshotclone_files_total", "kind")),
             Chart("Store: up", "bool", gauge("curve_snapshotclone_store_up", "pod")),
             Chart("Store: writable", "bool", gauge("curve_snapshotclone_store_writable", "pod")),

@@ -17,6 +17,7 @@ import socket
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -33,6 +34,7 @@ from testkit.testcluster.paths import ClusterPaths
 
 GOAL_SECONDS = 30.0
 _KEY = "benchmark"
+_REQUEST = re.compile(rb"(GET|HEAD|PUT|POST|DELETE) /")
 _ROWS_PER_STATEMENT = 100_000
 _ROWS_PER_GIB = 700_000
 """Eight rows fit into a page, so these fill two thirds of the volume."""
@@ -45,11 +47,18 @@ _CHECKSUM = "SELECT count(*), sum(changes), sum(hashtext(md5(payload))::bigint) 
 
 
 class SlowLink:
-    """A TCP proxy whose connections share one limit on the bytes per second from the server. 0 means no limit."""
+    """A TCP proxy whose connections share one limit on the bytes per second from the server. 0 means no limit.
+
+    Attributes:
+        latency: The seconds by which each reply is delayed.
+        requests: The number of HTTP requests, by method.
+    """
 
     def __init__(self, server_port: int) -> None:
         self.bytes_per_second = 0
         self.received_bytes = 0
+        self.latency = 0.0
+        self.requests = Counter[str]()
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
@@ -69,6 +78,11 @@ class SlowLink:
     def _forward(self, source: socket.socket, target: socket.socket, is_limited: bool) -> None:
         with suppress(OSError):
             while data := source.recv(64 * KiB):
+                if is_limited and data.startswith(b"HTTP/1.1 "):
+                    time.sleep(self.latency)
+                elif not is_limited and (request := _REQUEST.match(data)):
+                    with self._lock:
+                        self.requests[request[1].decode()] += 1
                 if is_limited and self.bytes_per_second:
                     with self._lock:
                         self.received_bytes += len(data)

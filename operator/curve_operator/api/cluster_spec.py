@@ -528,9 +528,11 @@ class Metaserver(Daemon):
 class SnapShotClone(Daemon):
     """The snapshotclone service, which makes backups and full copies of volumes."""
 
-    count: int = Field(default=1, ge=1, le=7, description="Number of pods, of which one is active")
+    count: int = Field(
+        default=1, ge=1, le=7, description="Number of pods, which share the work of backups and restores"
+    )
     bytes_per_second: QUANTITY | None = Field(
-        default=None, description="Limit on the data that all tasks together transfer. Defaults to 128Mi"
+        default=None, description="Limit on the data that each pod transfers. Defaults to 128Mi"
     )
     service_account_name: _ACCOUNT_NAME | None = Field(
         default=None,

@@ -1,4 +1,4 @@
-"""The snapshotclone component: one StatefulSet without persistent data, of which one pod is active.
+"""The snapshotclone component: one StatefulSet without persistent data, whose active pod directs the others.
 
 The service makes backups and full copies of volumes. The module implements `base.Component`.
 

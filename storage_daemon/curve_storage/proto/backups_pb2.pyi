@@ -928,6 +928,50 @@ class FetchReply(_message.Message):
 Global___FetchReply: _TypeAlias = FetchReply  # noqa: Y015
 
 @_typing.final
+class TransferRequest(_message.Message):
+    """The contents of `transfer` and `result` are defined in curve_storage.snapshotclone.steps.transfers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SETUP_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    setup: _builtins.str
+    """The caller's version and backup target. An instance with others refuses the request."""
+    transfer: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        setup: _builtins.str = ...,
+        transfer: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["setup", b"setup", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransferRequest: _TypeAlias = TransferRequest  # noqa: Y015
+
+@_typing.final
+class TransferReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULT_FIELD_NUMBER: _builtins.int
+    result: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        result: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransferReply: _TypeAlias = TransferReply  # noqa: Y015
+
+@_typing.final
 class LocateReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -747,6 +747,82 @@ class Backups:
             _registered_method=True)
 
 
+class TransfersStub:
+    """Served by every instance, so that the active one can share the work of moving data.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Transfer = channel.unary_unary(
+                '/curve.backups.v1.Transfers/Transfer',
+                request_serializer=curve__storage_dot_proto_dot_backups__pb2.TransferRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_backups__pb2.TransferReply.FromString,
+                _registered_method=True)
+
+
+class TransfersServicer:
+    """Served by every instance, so that the active one can share the work of moving data.
+    """
+
+    def Transfer(self, request, context):
+        """Unlike all other calls, this must not be repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_TransfersServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Transfer': grpc.unary_unary_rpc_method_handler(
+                    servicer.Transfer,
+                    request_deserializer=curve__storage_dot_proto_dot_backups__pb2.TransferRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_backups__pb2.TransferReply.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'curve.backups.v1.Transfers', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('curve.backups.v1.Transfers', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Transfers:
+    """Served by every instance, so that the active one can share the work of moving data.
+    """
+
+    @staticmethod
+    def Transfer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.backups.v1.Transfers/Transfer',
+            curve__storage_dot_proto_dot_backups__pb2.TransferRequest.SerializeToString,
+            curve__storage_dot_proto_dot_backups__pb2.TransferReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class BackupLocatorStub:
     """Served by every MDS, so that clients need no configuration to find the snapshotclone service.
     """

@@ -200,6 +200,37 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
 
 def add_BackupsServicer_to_server(servicer: BackupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
+class TransfersStub:
+    """Served by every instance, so that the active one can share the work of moving data."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> TransfersAsyncStub: ...
+    Transfer: _grpc.UnaryUnaryMultiCallable[_backups_pb2.TransferRequest, _backups_pb2.TransferReply]
+    """Unlike all other calls, this must not be repeated."""
+
+@_typing.type_check_only
+class TransfersAsyncStub(TransfersStub):
+    """Served by every instance, so that the active one can share the work of moving data."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Transfer: _aio.UnaryUnaryMultiCallable[_backups_pb2.TransferRequest, _backups_pb2.TransferReply]  # type: ignore[assignment]
+    """Unlike all other calls, this must not be repeated."""
+
+class TransfersServicer(metaclass=_abc_1.ABCMeta):
+    """Served by every instance, so that the active one can share the work of moving data."""
+
+    @_abc_1.abstractmethod
+    def Transfer(
+        self,
+        request: _backups_pb2.TransferRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.TransferReply, _abc.Awaitable[_backups_pb2.TransferReply]]:
+        """Unlike all other calls, this must not be repeated."""
+
+def add_TransfersServicer_to_server(servicer: TransfersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
 class BackupLocatorStub:
     """Served by every MDS, so that clients need no configuration to find the snapshotclone service."""
 

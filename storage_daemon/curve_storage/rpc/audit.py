@@ -54,6 +54,7 @@ ROUTINE: Final = frozenset(
         *_methods("backups.v1.BackupLocator", "Locate"),
         *_methods("backups.v1.Restores", "List Open Report Fetch"),
         *_methods("backups.v1.Backups", "GetStatus ListKeys Get List ListLatest GetTask ListTasks Fetch"),
+        *_methods("backups.v1.Transfers", "Transfer"),
         *_methods("replications.v1.Replications", "Get List"),
     }
 )

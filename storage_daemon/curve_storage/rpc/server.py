@@ -32,7 +32,7 @@ from curve_storage.telemetry import logs, metrics
 REQUEST_ID_KEY = "curve-request-id"
 TIMEOUT_KEY = "curve-timeout-ms"
 """The metadata key in which a client states the call's timeout; see `overload`."""
-_LONG_POLLS = ("PollFlushes", "/Fetch")
+_LONG_POLLS = ("PollFlushes", "/Fetch", "/Transfer")
 """The methods that wait on purpose, and are therefore never logged as slow."""
 _SLOW = 1.0
 """Calls that take longer than this many seconds are logged as warnings."""

@@ -101,10 +101,10 @@ class SnapshotCloneConfig(ConfigModel):
     metadata: MetadataConfig = Field(default=MetadataConfig(), description="The backups of the cluster's metadata")
     rest: RestConfig | None = None
     bytes_per_second: Size = Field(
-        default=128 * MiB, ge=0, description="Limit on the data that all tasks together transfer; 0 for none"
+        default=128 * MiB, ge=0, description="Limit on the data that each instance transfers for tasks; 0 for none"
     )
     parallel_chunks: int = Field(
-        default=2, ge=1, le=64, description="Number of chunks, of up to 16 MiB, in transfer at a time"
+        default=4, ge=1, le=64, description="Number of chunks, of up to 16 MiB, that each instance transfers at a time"
     )
     task_deadline: float = Field(
         default=21600.0,

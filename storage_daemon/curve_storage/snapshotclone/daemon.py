@@ -1,9 +1,10 @@
-"""One instance of the snapshotclone service. It runs the tasks while it leads the election, and otherwise stands by.
+"""One instance of the snapshotclone service. It runs the tasks if it leads the election, and otherwise helps.
 
 The instance that leads is the *active* one, and a *term* is one period of its leadership. Everything that runs tasks is
-created at the start of a term and discarded at its end. The servers and the check of the *store*, which is the backup
-target, run on every instance. `Repository` is the part of the store that holds the backups of volumes and files. Its
-`sealer` holds the keys that encrypt them. An *instant* restore lets a volume be used before all its data has arrived.
+created at the start of a term and discarded at its end. The servers, the `TransferWorker` and the check of the *store*,
+which is the backup target, run on every instance. `Repository` is the part of the store that holds the backups of
+volumes and files. Its `sealer` holds the keys that encrypt them. An *instant* restore lets a volume be used before all
+its data has arrived.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from curve_storage.errors import CurveError, NotLeader
 from curve_storage.model.feature_level import LEVEL
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.objectstore.location import open_store
-from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
+from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server, add_TransfersServicer_to_server
 from curve_storage.proto.replications_pb2_grpc import add_ReplicationsServicer_to_server
 from curve_storage.rpc.audit import AuditInterceptor
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone.api.rest_server import RestServer
-from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService
+from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService, TransfersService
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.maintenance.collector import Collector
 from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
@@ -39,6 +40,7 @@ from curve_storage.snapshotclone.replication.manager import ReplicationManager
 from curve_storage.snapshotclone.replication.metrics import ReplicationMetrics
 from curve_storage.snapshotclone.state.tasks import TaskTable
 from curve_storage.snapshotclone.steps.context import TermContext
+from curve_storage.snapshotclone.steps.transfer_worker import TransferWorker
 from curve_storage.snapshotclone.store import metadata_store
 from curve_storage.snapshotclone.store.metadata_store import MetadataStore
 from curve_storage.snapshotclone.store.repository import PREFIX, Repository, within
@@ -116,8 +118,11 @@ class SnapshotCloneDaemon:
         async with AsyncExitStack() as stack:
             for close in (self._cluster.close, self._etcd.close, self._election.resign):
                 stack.push_async_callback(close)
+            worker = TransferWorker(config, self._cluster, self._repository)
+            stack.push_async_callback(worker.close)
             server = create_server(interceptors=[AuditInterceptor()])
             add_BackupsServicer_to_server(BackupsService(self._get_manager, tls=config.tls is not None), server)
+            add_TransfersServicer_to_server(TransfersService(worker, tls=config.tls is not None), server)
             replications = ReplicationsService(self._get_replications, tls=config.tls is not None)
             add_ReplicationsServicer_to_server(replications, server)
             listen(server, config.listen, config.tls)
@@ -170,6 +175,7 @@ class SnapshotCloneDaemon:
             self._manager = manager
             self._replications = replications
             background.spawn(replications.run())
+            background.spawn(context.peers.follow(self._election))
             exported += [manager.runner, ReplicationMetrics(replications.summarize)]
             background.spawn(self._expire_tasks(manager))
             background.spawn(Supervisor(context, manager.runner).run())
@@ -194,6 +200,7 @@ class SnapshotCloneDaemon:
                 metrics.registry().unregister(collector)
             await manager.runner.close()
             await background.cancel_and_wait()
+            await context.peers.close()
 
     async def _expire_tasks(self, manager: Manager) -> None:
         await repeat(

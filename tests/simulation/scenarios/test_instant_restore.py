@@ -187,8 +187,9 @@ async def test_backup_and_clone_fetch_what_they_need_of_an_unfinished_restore(ad
         assert (await admin.clone("/new", "/copy")).restore.backup == backup
         clone = await admin.open("/copy")
         assert bytes(await clone.read(BLOCK_SIZE, BLOCK_SIZE)) == b"b" * BLOCK_SIZE
-        await service.restore(await service.back_up("/new"), "/again")
-        await admin.expect({"/again": "wbcz"})
+        second = await service.back_up("/new")
+    await service.restore(second, "/again")
+    await admin.expect({"/again": "wbcz"})
 
 
 async def merge_during_restore(admin: Administrator) -> None:

@@ -90,7 +90,7 @@ class Run:
         async def restore_when_allowed(
             restorer: PieceRestorer, numbers: list[int], is_background: bool = False
         ) -> Losses:
-            while is_background and not self._may_copy:
+            while is_background and restorer._run.task.instant and not self._may_copy:
                 await asyncio.sleep(0.5)
             return await restore(restorer, numbers, is_background=is_background)
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
 
@@ -21,9 +21,10 @@ from curve_storage.proto import backups_pb2, backups_pb2_grpc, replications_pb2,
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone.api import rest_server
-from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService
+from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService, TransfersService
 from curve_storage.snapshotclone.config import RestConfig
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.steps import transfers
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks.manager import Manager
 from curve_storage.startup.config import TlsFiles
@@ -61,6 +62,8 @@ async def test_calls_are_authorized_by_role(tmp_path: Path, names: list[str], er
     server = create_server()
     backups_pb2_grpc.add_BackupsServicer_to_server(BackupsService(stand_by, tls=True), server)
     replications_pb2_grpc.add_ReplicationsServicer_to_server(ReplicationsService(stand_by, tls=True), server)
+    worker: Any = SimpleNamespace(perform=lambda request: stand_by())
+    backups_pb2_grpc.add_TransfersServicer_to_server(TransfersService(worker, tls=True), server)
     address = f"127.0.0.1:{listen(server, '127.0.0.1:0', certify(tmp_path / 'server', SERVER_NAME))}"
     await server.start()
     client = MdsClient([address], tls=certify(tmp_path / "client", *names))
@@ -71,6 +74,8 @@ async def test_calls_are_authorized_by_role(tmp_path: Path, names: list[str], er
                 NotLeader if names == ["curve:viewer"] and method.name in ("List", "ListLatest", "GetStatus") else error
             ):
                 await client.call_instance(address, f"/{service.full_name}/{method.name}", b"", 30)
+        with pytest.raises(error):
+            await client.call_instance(address, transfers.METHOD, b"", 30)
         service = replications_pb2.DESCRIPTOR.services_by_name["Replications"]
         for method in service.methods:
             with pytest.raises(NotLeader if names == ["curve:viewer"] and method.name in ("List", "Get") else error):

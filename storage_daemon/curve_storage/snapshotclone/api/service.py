@@ -13,6 +13,7 @@ from curve_storage.rpc import caller_identity
 from curve_storage.snapshotclone.api import rest_actions
 from curve_storage.snapshotclone.replication.manager import ReplicationManager
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
+from curve_storage.snapshotclone.steps.transfer_worker import TransferWorker
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks.manager import Manager
 from curve_storage.snapshotclone.tasks.messages import error_message, task_state
@@ -128,6 +129,19 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         """Perform an action of the REST interface, and return its JSON reply."""
         reply = await rest_actions.perform(self._authorize(context), request.user, request.parameters)
         return pb.RestReply(json=json.dumps(reply))
+
+
+class TransfersService(backups_pb2_grpc.TransfersServicer):
+    """Implements `Transfers` of backups.proto, whether or not this instance is active."""
+
+    def __init__(self, worker: TransferWorker, *, tls: bool) -> None:
+        self._worker = worker
+        self._tls = tls
+
+    async def Transfer(self, request: pb.TransferRequest, context: Any) -> pb.TransferReply:
+        if self._tls:
+            _check_caller(context, "backups")
+        return await self._worker.perform(request)
 
 
 class ReplicationsService(replications_pb2_grpc.ReplicationsServicer):

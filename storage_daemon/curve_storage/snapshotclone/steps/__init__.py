@@ -7,5 +7,6 @@
   `background_copy` and serves reads with `on_demand_fetch`, both through a `piece_restorer`.
 - `directory_steps`: back up and restore a quota directory, which `directory_reader` reads from the store.
 - `context`, `slots`: the connections, memory and bandwidth that all tasks share.
+- `peers`: the other instances, whose `transfer_worker` performs `transfers` for the active one.
 - `task_run`: the progress, retries and snapshot of one task. `written_blocks` reads the chunks of that snapshot.
 """

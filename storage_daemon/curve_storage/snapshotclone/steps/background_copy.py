@@ -1,8 +1,8 @@
 """Copy all the data of an instant restore into its volume, which is already in use, and give way to waiting reads.
 
 A block is *unrestored* until it is first written, by this copy or by an application. The chunkservers know which blocks
-those are, and report them as a bitmap (*mask*) for each chunk. The copy keeps no record of its own, and retries after
-every error.
+those are, and report them as a bitmap (*mask*) for each chunk. The copy keeps no record of its own, and in an instant
+restore retries after every error. Other restores use it for their *staged* volume, which is not in use yet.
 
 A backup stores the volume as *pieces* of PIECE_BYTES, which are numbered by their offset and listed in *pages*. A piece
 is *lost* if the backup has no intact copy of it. `run.waiting` is the error that holds the task up, and any progress
@@ -16,14 +16,14 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 
 from curve_storage.aio.backoff import Backoff
-from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.errors import (
     Corruption,
     CurveError,
 )
 from curve_storage.snapshotclone.state.tasks import TaskError
 from curve_storage.snapshotclone.steps.on_demand_fetch import Fetcher
-from curve_storage.snapshotclone.steps.piece_restorer import PIECES_PER_CHUNK, PIECES_PER_PAGE, PieceRestorer
+from curve_storage.snapshotclone.steps.piece_restorer import PIECES_PER_CHUNK, PIECES_PER_PAGE, Losses, PieceRestorer
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page
 from curve_storage.telemetry import logs
@@ -36,7 +36,7 @@ _QUIET_SECONDS = 1.0
 _PAUSE_FACTOR = 3
 """Such a pause is this many times as long as the download before it, unless the reads stop earlier."""
 _POLL_SECONDS = 0.25
-_PIECES_PER_DOWNLOAD = 4 * MiB // PIECE_BYTES
+_PIECES_PER_DOWNLOAD = 8 * MiB // PIECE_BYTES
 _BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
 _PIECE_MASK = (1 << _BLOCKS_PER_PIECE) - 1
 
@@ -67,6 +67,9 @@ class BackgroundCopy:
                 if not await self._copy_pass(indexes):
                     return
             except CurveError as error:
+                # Nobody uses a staged volume, so its task can fail or repeat the step like any other.
+                if not run.task.instant:
+                    raise
                 # The copy has made progress since the previous error, so the pauses start short again.
                 if run.waiting is None:
                     backoff = Backoff(0.2, 30.0)
@@ -99,17 +102,30 @@ class BackgroundCopy:
         first_loss: Corruption | None = None
         clock = self._context.clock
         batches = self._plan(segment, masks, await self._restorer.get_pages())
-        while True:
-            started = clock.monotonic()
-            width = self._context.config.parallel_chunks if self._is_quiet() else 1
-            turn = list(itertools.islice(batches, width))
-            if not turn:
-                return first_loss
-            for losses in await gather_or_cancel(self._restorer.restore(batch, is_background=True) for batch in turn):
-                first_loss = first_loss or next(iter(losses.values()), None)
-            last_piece = turn[-1][-1]
-            await self._advance_to((last_piece + 1) * PIECE_BYTES)
-            await self._give_way_to_reads(_PAUSE_FACTOR * (clock.monotonic() - started))
+        tasks = TaskSet(ignore_exception)
+        # The first piece of each batch that is being restored, in ascending order.
+        running: dict[asyncio.Task[Losses], int] = {}
+        next_piece = 0
+        try:
+            while True:
+                started = clock.monotonic()
+                width = self._context.peers.capacity if self._is_quiet() else 1
+                for batch in itertools.islice(batches, max(0, width - len(running))):
+                    running[tasks.spawn(self._restorer.restore(batch, is_background=True))] = batch[0]
+                    next_piece = batch[-1] + 1
+                if not running:
+                    return first_loss
+                await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+                for task in [each for each in running if each.done()]:
+                    del running[task]
+                    losses = task.result()
+                    first_loss = first_loss or next(iter(losses.values()), None)
+                if first_loss is not None and not self._run.task.instant:
+                    raise first_loss
+                await self._advance_to(next(iter(running.values()), next_piece) * PIECE_BYTES)
+                await self._give_way_to_reads(_PAUSE_FACTOR * (clock.monotonic() - started))
+        finally:
+            await tasks.cancel_and_wait()
 
     async def _give_way_to_reads(self, seconds: float) -> None:
         """Pause for `seconds`, or until no read waits any more."""

@@ -1,7 +1,8 @@
 """What all tasks share: connections, task records, and the limits on memory and bandwidth.
 
 A *task* is a backup, restore or copy that runs as a sequence of steps. One instance of the service is *active*, and
-runs all tasks. A `TermContext` lasts for one such period of leadership.
+runs all tasks, but hands transfers of data to its *peers*, the other instances. A `TermContext` lasts for one such
+period of leadership.
 
 A backup stores its data in objects called *packs*, and lists it in *pages*. An *instant restore* makes its volume
 usable first, and copies the data afterwards. A read of data that it has not copied yet waits for a *fetch*.
@@ -26,6 +27,7 @@ from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.state.tasks import TaskTable
 from curve_storage.snapshotclone.state.verifications import Verifications
+from curve_storage.snapshotclone.steps.peers import Peers
 from curve_storage.snapshotclone.steps.slots import Slots, TransferSlots
 from curve_storage.snapshotclone.store.backup_reader import PageCache
 from curve_storage.snapshotclone.store.format import Index
@@ -66,6 +68,7 @@ class TermContext:
         self.term = term
         self.verifications = Verifications(table)
         self.transfers = TransferSlots(config.parallel_chunks)
+        self.peers = Peers(config, self.clock)
         # Backups that fail must not keep healthy ones from the MAX_UPLOADS slots. They get three slots of their own:
         # two for those that begin to fail while they upload, and one for those that try again.
         self.uploads = Slots(MAX_UPLOADS, spare=2, retry=1)

@@ -20,6 +20,7 @@ import errno
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -50,13 +51,14 @@ from curve_storage.snapshotclone.steps import backup_steps
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, declared_tree
 from curve_storage.snapshotclone.steps.task_run import TaskRun
-from curve_storage.snapshotclone.steps.uploader import Uploader
+from curve_storage.snapshotclone.steps.transfers import FilePieces
+from curve_storage.snapshotclone.steps.uploader import PieceReader, Uploader
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_packer import Packer
 from curve_storage.snapshotclone.store.file_parts import Part
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.store.page_grouper import Origin
-from curve_storage.snapshotclone.store.source_pages import SourcePiece
+from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
 from curve_storage.telemetry import logs, metrics
 from curve_storage.untrusted import shell_word
 
@@ -171,19 +173,25 @@ async def _add_pages(run: TaskRun, uploader: Uploader) -> None:
                 todo="Back it up again",
             )
         tree = _find_tree(snapshot, source.volume_path)
-        reader = _PieceReader(session)
-        packer = Packer()
+        describe = partial(FilePieces, session.filesystem.name, session.filesystem.id)
         await run.save(done_bytes=0, total_bytes=tree.usage.bytes)
-        async for items in catalog.read_pages(session.metadata, snapshot, tree):
-            # One slice can become hundreds of pieces, so let other tasks run after every few items.
-            async for item in cooperatively(items, 16):
-                for page in packer.add(item):
-                    await uploader.add(page, reader.read)
-        for page in packer.finish():
-            await uploader.add(page, reader.read)
+        await uploader.add_pages(_list_pages(session, snapshot, tree), PieceReader(FileReader(session).read, describe))
 
 
-class _PieceReader:
+async def _list_pages(
+    session: MaintenanceSession, snapshot: Snapshot, tree: SnapshotTree
+) -> AsyncIterator[SourcePage[Origin]]:
+    packer = Packer()
+    async for items in catalog.read_pages(session.metadata, snapshot, tree):
+        # One slice can become hundreds of pieces, so let other tasks run after every few items.
+        async for item in cooperatively(items, 16):
+            for page in packer.add(item):
+                yield page
+    for page in packer.finish():
+        yield page
+
+
+class FileReader:
     """Reads the content of pieces from a file system's stores, and verifies its checksums."""
 
     def __init__(self, session: MaintenanceSession) -> None:

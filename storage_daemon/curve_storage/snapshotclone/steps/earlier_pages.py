@@ -41,6 +41,9 @@ class KnownPieces:
             return piece
         return None
 
+    def list_usable(self) -> list[Piece]:
+        return [piece for piece in self.by_digest.values() if self.is_usable(piece)]
+
     def is_usable(self, piece: Piece) -> bool:
         return self._unusable.isdisjoint(blob.pack for blob in piece.blobs)
 
@@ -79,7 +82,7 @@ class EarlierPages:
         self._unusable = unusable
         self._by_lookup = {lookup_in(page.listing.hint): page for page in parent.pages + checkpoint.pages}
         self._interrupted = [page for page in checkpoint.pages if not page.listing.hint]
-        """The page of which an earlier attempt has uploaded only some pieces, if there is one."""
+        """The pages of which an earlier attempt has uploaded only some pieces."""
         self._neighbourhoods = {content: _Neighbourhood(parent, content) for content in Content}
         self._cache: dict[bytes, list[Piece]] = {}
         """The listings that were read last, by digest. Consecutive pages have mostly the same neighbours."""
@@ -90,7 +93,10 @@ class EarlierPages:
         page = self._by_lookup.get(lookup_of(source.identity))
         if page is not None and self._can_share(page, source):
             return page
-        similar = [*neighbours, *self._interrupted]
+        interrupted = [
+            each for each in self._interrupted if each.content is not Content.VOLUME or each.key == source.key
+        ]
+        similar = [*neighbours, *interrupted]
         # A page that cannot be shared whole, as when one of its packs is unusable, may still have pieces that can.
         if page is not None:
             similar.append(page)

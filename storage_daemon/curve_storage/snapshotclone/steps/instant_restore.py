@@ -3,6 +3,9 @@
 A background copy restores all the data. A read that needs some of it earlier has that *fetched* first. The volume may
 be in use, so the restore retries after every error, and ends only when it is complete or the volume is purged.
 
+Any other restore of a volume uses the same copy, so that several instances can write to the volume without fencing each
+other. It is *staged*: its volume has a temporary path until it is complete, and an error can fail it.
+
 A *task* is the record of the restore in etcd, and a *run* is its execution by this instance of the service.
 `run.waiting` is the error that holds it up. A backup's *index* lists *pages*, each of which covers VOLUME_PAGE_BYTES of
 the volume. A *partial* restore writes zeros for data that the backup has lost.
@@ -15,6 +18,7 @@ import asyncio
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import (
     Cancelled,
+    Corruption,
     CurveError,
     NotFound,
     PoolFull,
@@ -22,6 +26,7 @@ from curve_storage.errors import (
 )
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.steps import volume_steps
 from curve_storage.snapshotclone.steps.background_copy import BackgroundCopy
 from curve_storage.snapshotclone.steps.on_demand_fetch import Fetcher
 from curve_storage.snapshotclone.steps.piece_restorer import PieceRestorer
@@ -56,6 +61,17 @@ async def create(run: TaskRun) -> None:
         encrypted=task.encrypts_target,
         throttle=mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second),
     )
+    await _begin(run, volume, reader)
+
+
+async def create_staged(run: TaskRun) -> None:
+    """Create the volume of any other restore at its staging path."""
+    reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    await _begin(run, await volume_steps.prepare_creation(run), reader)
+
+
+async def _begin(run: TaskRun, volume: mds_pb2.CreateVolumeRequest, reader: BackupReader) -> None:
+    task = run.task
     # Only the segments in which the backup has data are allocated and must be filled.
     bitmap = _encode_segments({page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages})
     try:
@@ -71,6 +87,27 @@ def _encode_segments(indexes: set[int]) -> bytes:
     """Return the shortest little-endian bitmap in which the bits of these segments are set."""
     bitmap = sum(1 << index for index in indexes)
     return bitmap.to_bytes((bitmap.bit_length() + 7) // 8, "little")
+
+
+async def fill_staged(run: TaskRun) -> None:
+    """Copy a backup into the volume at the staging path."""
+    await volume_steps.check_not_rolled_back(run)
+    if not run.task.partial:
+        await _check_intact(run)
+    await fill(run)
+
+
+async def _check_intact(run: TaskRun) -> None:
+    """Raise Corruption for known damage. A provisioner repeats a failed restore, which should not download it all."""
+    reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    if lost := reader.index.header.lost_ranges:
+        raise Corruption(
+            f"the backup lacks data in bytes {lost}, which could not be read from its volume",
+            where=f"backup {run.task.source.id}",
+            todo="Restore an earlier backup, or accept zeros there with --partial. With --instant instead, reads of "
+            "those blocks fail until they are overwritten",
+        )
+    await reader.check_known_damage()
 
 
 async def fill(run: TaskRun) -> None:
@@ -91,7 +128,7 @@ async def fill(run: TaskRun) -> None:
         while True:
             is_copied = False
             if copying is not None and copying.done():
-                copying.result()  # This raises the error of a copy that has crashed.
+                copying.result()  # This raises the error of a copy that has failed.
                 is_copied = True
             report = _describe_progress(run, restorer, is_copied=is_copied)
             is_due = report != last_report or clock.monotonic() >= repeat_at

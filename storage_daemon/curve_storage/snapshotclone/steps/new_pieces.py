@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -31,6 +31,13 @@ from curve_storage.snapshotclone.steps.packs import PackWriter
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import Content, Page, Piece
 from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece, make_hint
+from curve_storage.units import MiB
+
+_VOLUME_READ_BYTES = 4 * MiB
+"""How much of a volume a transfer reads at a time. Files are read a whole batch at once, as their store may be slow."""
+
+Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[Sequence[bytes | DamagedContent]]]
+"""Returns the content of pieces of the source."""
 
 
 def _compress_unless_zeros(contents: dict[bytes, bytes]) -> dict[bytes, bytes]:
@@ -53,6 +60,19 @@ class NewPieces:
     def forget(self) -> None:
         """Free the memory of the stored pieces. A duplicate that is missed afterwards only costs space."""
         self._recent = {}
+
+    def remember(self, pieces: Sequence[Piece]) -> None:
+        """Note pieces that another instance has stored for this backup."""
+        self._recent.update((piece.digest, piece) for piece in pieces)
+
+    async def read_and_store(
+        self, content: Content, batch: Sequence[SourcePiece[Any]], read: Read, known: KnownPieces
+    ) -> list[Piece]:
+        """Read pieces of the source and `store` them."""
+        pieces = []
+        for part in format.in_batches(batch, _VOLUME_READ_BYTES) if content is Content.VOLUME else [batch]:
+            pieces += await self.store(content, part, await read(part), known)
+        return pieces
 
     async def store(
         self,

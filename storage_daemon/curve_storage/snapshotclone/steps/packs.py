@@ -6,16 +6,14 @@ called *packs*. A backup's *index* lists the packs that it uses, which include p
 
 from __future__ import annotations
 
-import itertools
-
 from curve_storage.crypto.encryption import Cipher
-from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import (
     Blob,
     Index,
     PackBuilder,
 )
+from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
 
@@ -40,19 +38,32 @@ class PackWriter:
     Args:
         attempt: The ID of the attempt, which is part of the IDs of its packs.
         sizes: The index's table of packs. Each pack is added to it, with its size, once it is stored.
+        first_number: The number of the first pack. Two packs with the same number would be encrypted with equal nonces.
     """
 
-    def __init__(self, run: TaskRun, attempt: bytes, cipher: Cipher, sizes: dict[bytes, int]) -> None:
-        self._run = run
-        self._repository = run.context.repository
-        self._series = format.series_of(run.task.id)
+    def __init__(
+        self,
+        repository: Repository,
+        series: str,
+        attempt: bytes,
+        cipher: Cipher,
+        sizes: dict[bytes, int],
+        first_number: int = 0,
+    ) -> None:
+        self._repository = repository
+        self._series = series
         self._attempt = attempt
         self._cipher = cipher
         self._sizes = sizes
-        self._pack_numbers = itertools.count()
+        self._next_number = first_number
         self._open: dict[tuple[bytes, int], PackBuilder] = {}
         """The packs that are being filled, by their kind and by which copy of a piece they take."""
         self._unsent: list[PackBuilder] = []
+
+    def reserve_numbers(self, count: int) -> int:
+        """Return the first of `count` pack numbers that this writer will never use or return again."""
+        self._next_number += count
+        return self._next_number - count
 
     def add_blobs(self, compressed: bytes, copies: int) -> tuple[Blob, ...]:
         """Add a piece to the open packs, and return the location of each copy.
@@ -65,7 +76,7 @@ class PackWriter:
         blobs = []
         for copy in range(copies):
             if (builder := self._open.get((kind, copy))) is None:
-                pack = kind + self._attempt + next(self._pack_numbers).to_bytes(4, "big")
+                pack = kind + self._attempt + self.reserve_numbers(1).to_bytes(4, "big")
                 builder = self._open[kind, copy] = PackBuilder(pack, self._cipher)
             blobs.append(builder.add(compressed))
             if len(builder.data) >= full_size:
@@ -77,7 +88,7 @@ class PackWriter:
         while self._unsent:
             builder = self._unsent.pop(0)
             try:
-                await self._run.with_retries(self._repository.write_pack, self._series, builder.id, builder.data)
+                await self._repository.write_pack(self._series, builder.id, builder.data)
             except BaseException:
                 self._unsent.append(builder)
                 raise

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 from curve_storage.aio.tasks import gather_or_cancel
@@ -25,10 +26,12 @@ from curve_storage.errors import (
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.snapshotclone.state.tasks import TaskError
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
+from curve_storage.snapshotclone.steps.peers import Peer
 from curve_storage.snapshotclone.steps.task_run import TaskRun
+from curve_storage.snapshotclone.steps.transfers import Fill
 from curve_storage.snapshotclone.steps.volume_steps import nonzero_ranges
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
-from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
+from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece, attempt_of
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.untrusted import shell_word
 
@@ -68,6 +71,7 @@ class PieceRestorer:
         self._context = run.context
         self._opened: _OpenBackup | None = None
         self._opening = asyncio.Lock()
+        self._listing = asyncio.Lock()
 
     async def close(self) -> None:
         await self.writer.close()
@@ -91,6 +95,8 @@ class PieceRestorer:
                     reader = await BackupReader.open(context.repository, task.source.id, context.pages)
                     self._opened = _OpenBackup(reader, {page.key: page for page in reader.index.pages})
                 except (NotFound, Corruption) as error:
+                    if not task.instant:
+                        raise
                     where = f"{context.repository.where}/index/{task.source.id}"
                     # The user has accepted the loss of the whole backup, so all that is still unrestored becomes zeros.
                     if task.without_index:
@@ -117,11 +123,14 @@ class PieceRestorer:
             # The backup has no data here, so the pieces are zeros.
             return await self._store(numbers, {})
         try:
-            # `blobs` are the stored copies of a piece. One that has none consists of zeros, or is lost.
-            listed = await reader.list_pieces(page)
-            pieces = [each for each in listed if (each.blobs or each.lost) and each.number in numbers]
+            # The background copy begins many batches of a page at once, and only the first should download its list.
+            async with self._listing if is_background else nullcontext():
+                listed = await reader.list_pieces(page)
         except Corruption as error:
             return await self._store(numbers, dict.fromkeys(numbers, error))
+        wanted = set(numbers)
+        # `blobs` are the stored copies of a piece. One that has none consists of zeros, or is lost.
+        pieces = [each for each in listed if (each.blobs or each.lost) and each.number in wanted]
 
         async def download() -> Losses:
             contents = await reader.read_pieces(page, pieces)
@@ -133,8 +142,28 @@ class PieceRestorer:
         # The rate limit applies neither to a read that is waiting nor to zeros, which need no download.
         if not is_background or not pieces:
             return await download()
-        async with self._run.within_limits(sum(each.size for each in pieces)):
-            return await download()
+        size = sum(each.size for each in pieces)
+
+        async def download_here() -> Losses:
+            async with self._run.within_limits(size):
+                return await download()
+
+        async def download_on(peer: Peer) -> Losses:
+            attempts = {attempt_of(blob.pack) for each in pieces for blob in each.blobs}
+            fill = Fill(
+                volume_id=self._run.task.volume_id,
+                backup=reader.index.header,
+                numbers=numbers,
+                pieces=pieces,
+                keys={attempt: reader.index.keys[attempt] for attempt in attempts},
+            )
+            await peer.perform(fill, type(None), size, self._run.transfer_state)
+            self._note_losses(numbers, {})
+            return {}
+
+        # A peer would restore the zeros that stand for bad blocks as if they were data.
+        has_bad_blocks = any(each.lost for each in pieces)
+        return await self._run.share(size, here=download_here, on_peer=None if has_bad_blocks else download_on)
 
     async def _salvage(self, piece: Piece, content: bytes) -> bytes | Corruption:
         """Handle a piece that had bad blocks when it was backed up. They stay unrestored, unless zeros are accepted."""
@@ -158,14 +187,16 @@ class PieceRestorer:
         if losses and self._run.task.partial:
             await self._accept_losses(losses)
             losses = {}
+        self._note_losses(numbers, losses)
+        await fill_pieces(self.writer, [number for number in numbers if number not in losses], contents)
+        return losses
+
+    def _note_losses(self, numbers: list[int], losses: Losses) -> None:
         if losses:
             self._damaged_piece = min(losses)
             self.damage = TaskError.of(self.loss_error(losses[self._damaged_piece]))
         elif self._damaged_piece in numbers:
             self.damage = None
-        for adjacent in _find_ranges([number for number in numbers if number not in losses]):
-            await self._fill(adjacent, contents)
-        return losses
 
     async def _accept_losses(self, losses: Losses) -> None:
         """List lost pieces in the task. This comes first, because their zeros cannot be told from data afterwards."""
@@ -176,16 +207,6 @@ class PieceRestorer:
             for lost in _find_ranges(numbers):
                 self._run.report_problem(f"bytes {lost.start * PIECE_BYTES} to {lost.stop * PIECE_BYTES - 1}: {where}")
         await self._run.save()
-
-    async def _fill(self, numbers: range, contents: Mapping[int, bytes | Corruption]) -> None:
-        """Fill adjacent pieces of the volume. A piece that is lost or not in `contents` becomes zeros."""
-        parts = []
-        for number in numbers:
-            content = contents.get(number)
-            parts.append(content if isinstance(content, bytes) else b"")
-        # Only the ranges with data are sent. If no piece has any, the buffer is not even built.
-        data = b"".join(part.ljust(PIECE_BYTES, b"\0") for part in parts) if any(parts) else b""
-        await _fill_range(self.writer, numbers.start * PIECE_BYTES, len(numbers) * PIECE_BYTES, data)
 
     def loss_error(self, cause: Corruption) -> Corruption:
         return Corruption(
@@ -200,6 +221,18 @@ class PieceRestorer:
             f"accept zeros for what is lost: curve backup restore {shell_word(task.source.id)} "
             f"{shell_word(task.target.path)} --partial"
         )
+
+
+async def fill_pieces(writer: RestoreWriter, numbers: list[int], contents: Mapping[int, bytes | Corruption]) -> None:
+    """Fill pieces of one chunk, given in ascending order. One that is lost or not in `contents` becomes zeros."""
+    for adjacent in _find_ranges(numbers):
+        parts = []
+        for number in adjacent:
+            content = contents.get(number)
+            parts.append(content if isinstance(content, bytes) else b"")
+        # Only the ranges with data are sent. If no piece has any, the buffer is not even built.
+        data = b"".join(part.ljust(PIECE_BYTES, b"\0") for part in parts) if any(parts) else b""
+        await _fill_range(writer, adjacent.start * PIECE_BYTES, len(adjacent) * PIECE_BYTES, data)
 
 
 async def _fill_range(writer: RestoreWriter, offset: int, length: int, data: bytes) -> None:

@@ -3,7 +3,7 @@
 A *task* is the record in etcd of a backup, restore or copy, which runs as a sequence of steps. Each step gets the
 `TaskRun`. Two limits apply to it:
 
-- Each transfer of a chunk needs a *transfer slot*, and is subject to the rate limit.
+- Each transfer of a chunk needs a *transfer slot*, and is subject to the rate limit. Each instance has its own.
 - A backup needs an *upload slot* for as long as it buffers data. Its *turn* with the slot normally lasts until it is
   complete. A long backup may have to give way after it has recorded its progress in the backup target as a
   *checkpoint*. A few *spare* slots are only for stuck backups.
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.state.tasks import Task, TaskError
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
+from curve_storage.snapshotclone.steps.peers import Peer
 from curve_storage.snapshotclone.steps.slots import HeldSlot, Rank, TransferState
 from curve_storage.telemetry import logs, metrics
 
@@ -153,21 +154,45 @@ class TaskRun:
             yield
         _transferred.labels(self.task.kind).inc(size)
 
+    async def share(
+        self, size: int, *, here: Callable[[], Awaitable[T]], on_peer: Callable[[Peer], Awaitable[T]] | None
+    ) -> T:
+        """Transfer `size` bytes on the instance that has the least to do. Without `on_peer`, that must be this one.
+
+        If a peer fails, the transfer is repeated `here`, so a task sees only the errors of this instance.
+        """
+        peers = self.context.peers
+        peer = peers.choose() if on_peer else None
+        if on_peer and peer:
+            with suppress(CurveError):
+                result = await on_peer(peer)
+                peers.completed += 1
+                _transferred.labels(self.task.kind).inc(size)
+                return result
+        peers.own_load += 1
+        try:
+            return await here()
+        except CurveError:
+            # The cause lies with the task or the storage, so the peer can still serve other tasks.
+            if peer:
+                peer.end_suspension()
+            raise
+        finally:
+            peers.own_load -= 1
+
     async def transfer(
         self,
         remaining: Mapping[int, int],
         total_bytes: int,
         move: Callable[[int], Awaitable[None]],
-        later_bytes: int = 0,
     ) -> None:
         """Call `move` for chunks within the limits on rate and memory, and record the progress.
 
-        `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done,
-        except for the `later_bytes` that further calls will transfer.
+        `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done.
         """
         indexes = sorted(remaining)
         width = self.context.config.parallel_chunks
-        done = total_bytes - later_bytes - sum(remaining.values())
+        done = total_bytes - sum(remaining.values())
 
         async def move_limited(index: int) -> None:
             async with self.within_limits(remaining[index]):

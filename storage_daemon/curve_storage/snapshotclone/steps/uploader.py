@@ -9,34 +9,51 @@ Work is avoided at three levels:
 1. An unchanged page is shared whole. `EarlierPages` recognizes it without reading it.
 2. In a changed page, an unchanged piece is recognized by its *identity*, and is shared without being read.
 3. A piece that was read is shared if equal content is stored. `NewPieces` uploads only the remaining ones.
+
+The pieces that must be read are divided into *batches*. This instance collects its batches in full packs. It hands
+others to its *peers*, the other instances, which write a pack for each.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import AsyncIterable, Callable, Iterator, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.crypto.encryption import Cipher
 from curve_storage.crypto.keyring import KEY_BYTES
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.snapshotclone.steps.earlier_pages import EarlierPages, KnownPieces
-from curve_storage.snapshotclone.steps.new_pieces import NewPieces
+from curve_storage.snapshotclone.steps.new_pieces import NewPieces, Read
 from curve_storage.snapshotclone.steps.packs import PackWriter
+from curve_storage.snapshotclone.steps.peers import Peer
+from curve_storage.snapshotclone.steps.slots import RankedSemaphore
 from curve_storage.snapshotclone.steps.task_run import TaskRun
+from curve_storage.snapshotclone.steps.transfers import FilePieces, Upload, Uploaded, VolumePieces
 from curve_storage.snapshotclone.store import format
-from curve_storage.snapshotclone.store.format import Index, Page, Piece
-from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece
+from curve_storage.snapshotclone.store.format import Content, Index, Page, Piece
+from curve_storage.snapshotclone.store.source_pages import SourcePage, SourcePiece
+from curve_storage.units import MiB
 
 CHECKPOINT_SECONDS = 60.0
 """How often a backup records what it has uploaded, and checks whether it must give way to another."""
+MIN_SHARED_BYTES = 2 * MiB
+"""A smaller batch stays on this instance, because it is not worth a pack of its own."""
 
-Read = Callable[[Sequence[SourcePiece[Any]]], Awaitable[Sequence[bytes | DamagedContent]]]
-"""Returns the content of pieces of the source."""
+
+class PieceReader(NamedTuple):
+    """The access to the pieces of a snapshot. `describe` names them for another instance."""
+
+    read: Read
+    describe: Callable[[list[SourcePiece[Any]]], VolumePieces | FilePieces]
 
 
 def _batches_with_positions(
@@ -48,11 +65,20 @@ def _batches_with_positions(
         yield {next(remaining): piece for piece in batch}
 
 
-class _PageInProgress(NamedTuple):
-    """The page that is being uploaded, and those of its pieces that are stored so far, by their position in it."""
+@dataclass
+class _PageInProgress:
+    """A page that is being uploaded.
+
+    Attributes:
+        position: Its place in the index.
+        pieces: Those of its pieces that are stored so far, by their position in it.
+        page: Its stored form, once it is complete.
+    """
 
     source: SourcePage[Any]
-    pieces: dict[int, Piece]
+    position: int
+    pieces: dict[int, Piece] = field(default_factory=dict)
+    page: Page | None = None
 
 
 class Uploader:
@@ -78,34 +104,56 @@ class Uploader:
         self._stores_checkpoints = stores_checkpoints
         self._run = run
         # Each attempt has an ID, which is part of the IDs of the packs that it writes.
-        attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
+        self._attempt = attempt = format.uploader_of(run.task.id) + secrets.token_bytes(4)
         # Each attempt also has its own key. The index needs those of earlier attempts too, to share their packs.
         keys = parent.keys | checkpoint.keys | {attempt: secrets.token_bytes(KEY_BYTES)}
         self._index = Index(checkpoint.header, keys, parent.packs | checkpoint.packs)
-        self._packs = PackWriter(run, attempt, Cipher(keys[attempt]), self._index.packs)
+        self._series = format.series_of(run.task.id)
+        self._packs = PackWriter(
+            run.context.repository, self._series, attempt, Cipher(keys[attempt]), self._index.packs
+        )
         self._earlier = EarlierPages(run, self._index, parent, checkpoint, unusable)
         self._new = NewPieces(self._packs)
         self._lost = LostRanges()
-        self._current: _PageInProgress | None = None
+        # After an error, the pages deliberately stay here, so that `write_checkpoint` can save their finished pieces.
+        self._started: deque[_PageInProgress] = deque()
+        self._unfinished_batches = 0
+        self._matching = asyncio.Lock()
+        self._batches = RankedSemaphore(self._get_width)
+        # This limits the packs that pile up in memory if the store fails, when all peers return their batches.
+        self._own_batches = asyncio.Semaphore(run.context.config.parallel_chunks)
         self._checkpoint_due = run.context.clock.monotonic() + CHECKPOINT_SECONDS
 
-    async def add(self, source: SourcePage[Any], read: Read) -> None:
-        """Add the next page (group of data pieces) of the snapshot to the backup, and upload what has changed in it.
+    async def add_pages(self, sources: AsyncIterable[SourcePage[Any]], reader: PieceReader) -> None:
+        """Add all pages (groups of data pieces) of the snapshot to the backup, and upload what has changed in them.
+
+        Several pages are in progress at a time. One with few changes needs two requests to the store, one after the
+        other, and alone would keep no instance busy.
 
         Raises:
             TurnEnded: The backup must give way to another, and has recorded its progress.
         """
-        found = await self._earlier.match(source)
-        page = await self._build(source, read, found) if isinstance(found, KnownPieces) else found
-        self._index.pages.append(page)
-        await self._run.advance(source.progress_bytes)
-        if self._run.context.clock.monotonic() >= self._checkpoint_due:
-            # A turn that ended without recorded progress would be repeated for ever.
-            has_progress = self._stores_checkpoints and self._new.has_stored_any
-            await self.write_checkpoint()
-            if has_progress:
-                self._run.count_checkpoint()
-            self._checkpoint_due = self._run.context.clock.monotonic() + CHECKPOINT_SECONDS
+        tasks = TaskSet(ignore_exception)
+        window: deque[asyncio.Task[None]] = deque()
+
+        async def finish_first_page() -> None:
+            await window.popleft()
+            await self._append_first_page()
+
+        try:
+            async for source in sources:
+                window.append(tasks.spawn(self._store_page(self._start_page(source), reader)))
+                # Let the page queue its batches, which count below.
+                await asyncio.sleep(0)
+                # A checkpoint needs all packs to be stored, so no page may be in progress.
+                while window and (self._is_checkpoint_due() or self._has_enough_work()):
+                    await finish_first_page()
+                if not window:
+                    await self._checkpoint_if_due()
+            while window:
+                await finish_first_page()
+        finally:
+            await tasks.cancel_and_wait()
 
     async def write_checkpoint(self) -> None:
         """Upload everything that has been added, and record it so that a later attempt does not repeat it."""
@@ -113,10 +161,13 @@ class Uploader:
         if not self._new.has_stored_any:
             return
         pages = list(self._index.pages)
-        # An error has interrupted a page. Keep its finished pieces for the next attempt.
-        if (current := self._current) is not None:
-            pieces = [current.pieces[position] for position in sorted(current.pieces)]
-            pages.append(self._new.store_listing(current.source, pieces, is_complete=False))
+        # An error has interrupted these pages. Keep their finished pieces for the next attempt.
+        for started in self._started:
+            if started.page is not None:
+                pages.append(started.page)
+            elif started.pieces:
+                pieces = [started.pieces[position] for position in sorted(started.pieces)]
+                pages.append(self._new.store_listing(started.source, pieces, is_complete=False))
         index = await self._flush(pages)
         if self._stores_checkpoints:
             await self._run.with_retries(self._run.context.write_checkpoint, index)
@@ -126,10 +177,54 @@ class Uploader:
         """Upload what remains, and return the index of the backup without storing it."""
         return await self._flush(self._index.pages)
 
-    async def _build(self, source: SourcePage[Any], read: Read, known: KnownPieces) -> Page:
+    def _get_width(self) -> int:
+        """Return how many batches this backup may transfer at a time, which is its share of all instances' slots."""
+        context = self._run.context
+        capacity = context.peers.capacity
+        backups = sum(slot.kind == "normal" for slot in context.uploads.held)
+        # With two, a backup reads one batch while it uploads another.
+        return max(min(2, capacity), math.ceil(capacity / max(1, backups)))
+
+    def _has_enough_work(self) -> bool:
+        limit = 2 * self._get_width()
+        # Even a page with many batches needs a successor, to follow its last ones without a pause. Each page of a
+        # directory takes several MiB of memory.
+        has_large_pages = self._unfinished_batches > limit or bool(self._index.header.filesystem)
+        return len(self._started) >= (2 if has_large_pages else limit)
+
+    def _is_checkpoint_due(self) -> bool:
+        return self._run.context.clock.monotonic() >= self._checkpoint_due
+
+    async def _checkpoint_if_due(self) -> None:
+        if self._is_checkpoint_due():
+            # A turn that ended without recorded progress would be repeated for ever.
+            has_progress = self._stores_checkpoints and self._new.has_stored_any
+            await self.write_checkpoint()
+            if has_progress:
+                self._run.count_checkpoint()
+            self._checkpoint_due = self._run.context.clock.monotonic() + CHECKPOINT_SECONDS
+
+    def _start_page(self, source: SourcePage[Any]) -> _PageInProgress:
+        self._started.append(_PageInProgress(source, position=len(self._index.pages) + len(self._started)))
+        return self._started[-1]
+
+    async def _append_first_page(self) -> None:
+        finished = self._started.popleft()
+        assert finished.page is not None
+        self._index.pages.append(finished.page)
+        await self._run.advance(finished.source.progress_bytes)
+
+    async def _store_page(self, started: _PageInProgress, reader: PieceReader) -> None:
+        # The pages of a directory have mostly the same neighbours in the parent, which should be read only once.
+        async with self._matching if self._index.header.filesystem else nullcontext():
+            found = await self._earlier.match(started.source)
+        started.page = await self._build(started, reader, found) if isinstance(found, KnownPieces) else found
+
+    async def _build(self, started: _PageInProgress, reader: PieceReader, known: KnownPieces) -> Page:
         """Return the stored form of a changed page, reading only the pieces that are not `known`."""
+        source = started.source
         wanted = source.list_pieces()
-        pieces = dict[int, Piece]()
+        pieces = started.pieces
         changed: list[int] = []
         for position, each in enumerate(wanted):
             if old := known.find_unchanged(each.identity):
@@ -137,32 +232,58 @@ class Uploader:
                 pieces[position] = replace(old, number=each.number)
             else:
                 changed.append(position)
-        # All workers take their batches from this one iterator.
-        batches = _batches_with_positions(wanted, changed)
-
-        async def work() -> None:
-            for batch in batches:
-                sources = list(batch.values())
-                async with self._run.within_limits(sum(each.size for each in sources)):
-                    stored = await self._new.store(source.content, sources, await read(sources), known)
-                    pieces.update(zip(batch, stored, strict=True))
-                await self._packs.send_full()
-                # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.
-                await self._run.advance(0)
-
-        # After an error, `_current` deliberately stays set, so that `write_checkpoint` can save the finished pieces.
-        self._current = _PageInProgress(source, pieces)
-        await gather_or_cancel(work() for _ in range(self._run.context.config.parallel_chunks))
-        self._current = None
+        batches = list(_batches_with_positions(wanted, changed))
+        self._unfinished_batches += len(batches)
+        await gather_or_cancel(self._store_batch(started, batch, reader, known) for batch in batches)
         # A page with lost blocks is never shared whole, so every attempt finds all of them here.
         self._lost |= LostRanges.of(block for piece in pieces.values() if piece.lost for block in piece.list_lost())
         page = self._new.store_listing(source, [pieces[position] for position in range(len(wanted))], is_complete=True)
-        await self._packs.send_full()
+        await self._send_full_packs()
         return page
+
+    async def _store_batch(
+        self, started: _PageInProgress, batch: dict[int, SourcePiece[Any]], reader: PieceReader, known: KnownPieces
+    ) -> None:
+        """Read and store some pieces of a page, on this instance or on another."""
+        run = self._run
+        sources = list(batch.values())
+        size = sum(each.size for each in sources)
+
+        async def store_here() -> None:
+            async with self._own_batches:
+                async with run.within_limits(size):
+                    stored = await self._new.read_and_store(started.source.content, sources, reader.read, known)
+                    started.pieces.update(zip(batch, stored, strict=True))
+                await self._send_full_packs()
+
+        async def store_on(peer: Peer) -> None:
+            upload = Upload(
+                source=reader.describe(sources),
+                series=self._series,
+                attempt=self._attempt,
+                key=self._index.keys[self._attempt],
+                first_pack=self._packs.reserve_numbers(len(sources)),
+                known=known.list_usable(),
+            )
+            uploaded = await peer.perform(upload, Uploaded, size, run.transfer_state)
+            self._index.packs.update(uploaded.packs)
+            self._new.remember(uploaded.pieces)
+            started.pieces.update(zip(batch, uploaded.pieces, strict=True))
+
+        # The metadata of files is in memory already.
+        can_share = started.source.content is not Content.FILE_METADATA and size >= MIN_SHARED_BYTES
+        async with self._batches.hold((started.position,)):
+            await run.share(size, here=store_here, on_peer=store_on if can_share else None)
+        self._unfinished_batches -= 1
+        # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.
+        await run.advance(0)
+
+    async def _send_full_packs(self) -> None:
+        await self._run.with_retries(self._packs.send_full)
 
     async def _flush(self, pages: list[Page]) -> Index:
         """Upload all packs, even those that are not full, and return the index of these pages."""
-        await self._packs.send_all()
+        await self._run.with_retries(self._packs.send_all)
         return await asyncio.to_thread(self._describe, pages)
 
     def _describe(self, pages: list[Page]) -> Index:

@@ -18,7 +18,8 @@ from curve_storage.aio.pacing import cooperatively
 from curve_storage.block.client.corruption import salvage
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.snapshotclone.steps.task_run import TaskRun
-from curve_storage.snapshotclone.steps.uploader import Uploader
+from curve_storage.snapshotclone.steps.transfers import VolumePieces
+from curve_storage.snapshotclone.steps.uploader import PieceReader, Uploader
 from curve_storage.snapshotclone.steps.written_blocks import data_bytes, written_end, written_start
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content
 from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece
@@ -40,8 +41,10 @@ async def add_pages(run: TaskRun, uploader: Uploader) -> None:
         sizes = [data_bytes(chunk) async for chunk in cooperatively(chunks)]
         await run.save(done_bytes=0, total_bytes=sum(sizes))
         # The chunks are in the order of their offsets, so those of a page are consecutive.
-        async for key, page_chunks in cooperatively(itertools.groupby(chunks, _page_key_of), 50):
-            await uploader.add(_describe_page(key, list(page_chunks)), partial(_read_pieces, reader))
+        groups = cooperatively(itertools.groupby(chunks, _page_key_of), 50)
+        pages = (_describe_page(key, list(page_chunks)) async for key, page_chunks in groups)
+        describe = partial(VolumePieces, run.task.source.volume_id, run.task.source.sn)
+        await uploader.add_pages(pages, PieceReader(partial(read_pieces, reader), describe))
 
 
 def _page_key_of(chunk: ChunkChange) -> int:
@@ -79,7 +82,7 @@ def _list_pieces(chunks: list[ChunkChange]) -> list[VolumePiece]:
     return pieces
 
 
-async def _read_pieces(reader: SnapshotReader, pieces: Sequence[VolumePiece]) -> list[bytes | DamagedContent]:
+async def read_pieces(reader: SnapshotReader, pieces: Sequence[VolumePiece]) -> list[bytes | DamagedContent]:
     """Return the content of each piece, with one read for each group of adjacent ones."""
     contents: list[bytes | DamagedContent] = []
     for group in _group_adjacent(pieces):

@@ -1,15 +1,14 @@
 """The steps that create a volume from a backup or a snapshot. Each can be repeated after an interruption at any point.
 
 The volume is filled at a staging path and renamed when it is complete. Every request that could harm it names the
-staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. Late writes are fenced
-like those of any previous writer.
+staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. The late writes of a
+copy are fenced like those of any previous writer. A restore uses the fills of `instant_restore`, which need no fencing.
 
 A *deposed* instance of the service has lost its leadership, but may still be running a step. To *publish* the volume is
-to give it its final path. A backup stores a volume as *pieces* of PIECE_BYTES, which *pages* list by ranges of
-VOLUME_PAGE_BYTES. The task's *cursor* is the first chunk that remains to be written.
+to give it its final path. The *cursor* of a copy is the first chunk that remains to be written.
 
 A *task* is the record of the job in etcd, and a *run* is its execution by this instance. A *term* is one instance's
-period of leadership. A *partial* restore leaves zeros where the backup has lost data, instead of failing.
+period of leadership.
 
 `clone` and `flatten` serve the *lazy* clones of the REST interface instead, which share their source's data until they
 are *flattened* by copying it. The MDS makes those, so they are not staged.
@@ -20,14 +19,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.backups import STAGING_DIRECTORY
 from curve_storage.errors import (
     Aborted,
-    Corruption,
     FailedPrecondition,
     Fenced,
     FullCopyRequired,
@@ -43,8 +40,6 @@ from curve_storage.snapshotclone.state.tasks import Task
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.written_blocks import data_bytes, read_chunk
-from curve_storage.snapshotclone.store.backup_reader import BackupReader
-from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Page, Piece
 from curve_storage.units import CHUNK_SIZE, KiB
 
 _ZEROS = bytes(64 * KiB)
@@ -60,7 +55,7 @@ async def get_restore_time(context: TermContext) -> int:
     return int((await context.mds.metadata.GetState(metadata_pb2.Empty())).restored_ms)
 
 
-async def _check_not_rolled_back(run: TaskRun) -> None:
+async def check_not_rolled_back(run: TaskRun) -> None:
     """Fail if the cluster's metadata has been restored from a backup since the task began.
 
     The task stored the time of the last such restore in `restored_ms` when it began, so any other time means a new one.
@@ -78,16 +73,15 @@ async def _check_not_rolled_back(run: TaskRun) -> None:
         )
 
 
-async def create(run: TaskRun) -> None:
-    """Create an empty volume at a temporary path for a restore or copy to fill, and the target's parent directory."""
+async def prepare_creation(run: TaskRun) -> mds_pb2.CreateVolumeRequest:
+    """Create the target's parent directory, and return the request for an empty volume at the staging path."""
     task = run.task
     target = run.task.target
-    namespace = run.context.mds.namespace
     if parent := target.path.rpartition("/")[0]:
-        await namespace.CreateDirectory(
+        await run.context.mds.namespace.CreateDirectory(
             mds_pb2.CreateDirectoryRequest(path=parent, owner=target.owner, create_parents=True)
         )
-    request = mds_pb2.CreateVolumeRequest(
+    return mds_pb2.CreateVolumeRequest(
         path=_staged(task).path,
         size=max(target.size, task.source.size),
         owner=target.owner,
@@ -96,105 +90,18 @@ async def create(run: TaskRun) -> None:
         properties=task.source.properties.to_parameters(),
         create_parents=True,
     )
+
+
+async def create(run: TaskRun) -> None:
+    """Create an empty volume at the staging path for a copy to fill."""
+    request = await prepare_creation(run)
     try:
-        volume = (await namespace.CreateVolume(request)).volume
+        volume = (await run.context.mds.namespace.CreateVolume(request)).volume
     # A task would wait for space after PoolFull. Fail it instead, so that the caller sees the error. There is no
     # progress to lose yet.
     except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
     await run.save(volume_id=volume.id)
-
-
-async def fill_from_backup(run: TaskRun) -> None:
-    """Write the data of the task's backup to the staged volume."""
-    reader = await BackupReader.open(run.context.repository, run.task.source.id)
-    if lost := reader.index.header.lost_ranges:
-        if not run.task.partial:
-            raise Corruption(
-                f"the backup lacks data in bytes {lost}, which could not be read from its volume",
-                where=f"backup {run.task.source.id}",
-                todo="Restore an earlier backup, or accept zeros there with --partial. With --instant instead, reads "
-                "of those blocks fail until they are overwritten",
-            )
-        run.report_lost(LostRanges.parse(lost))
-    if not run.task.partial:
-        # A provisioner repeats a failed restore, which should not download everything each time.
-        await reader.check_known_damage()
-    total_bytes = sum(page.size for page in reader.index.pages)
-    later_bytes = total_bytes
-    async with _open_staged(run) as volume:
-        for page in reader.index.pages:
-            later_bytes -= page.size
-            page_end = (page.key + 1) * VOLUME_PAGE_BYTES
-            # An earlier attempt has restored the chunks before the cursor.
-            if page_end > run.task.cursor * CHUNK_SIZE:
-                await _restore_page(run, reader, page, volume, total_bytes, later_bytes)
-
-
-async def _restore_page(
-    run: TaskRun, reader: BackupReader, page: Page, volume: BlockVolume, total_bytes: int, later_bytes: int
-) -> None:
-    """Restore the chunks of a page from the task's cursor on. `later_bytes` is the size of the pages after it."""
-    try:
-        pieces = await reader.list_pieces(page)
-    except Corruption as error:
-        _accept_loss(run, page.key * VOLUME_PAGE_BYTES, (page.key + 1) * VOLUME_PAGE_BYTES, error)
-        pieces = []
-    pieces_by_chunk: dict[int, list[Piece]] = {}
-    for piece in pieces:
-        index = piece.number * PIECE_BYTES // CHUNK_SIZE
-        # A piece without a stored copy consists of zeros, as the new volume does.
-        if piece.blobs and index >= run.task.cursor:
-            pieces_by_chunk.setdefault(index, []).append(piece)
-
-    async def restore_chunk(index: int) -> None:
-        wanted = pieces_by_chunk[index]
-        for group in _group_adjacent(wanted, await reader.read_pieces(page, wanted)):
-            offset = group.first * PIECE_BYTES
-            if group.error is not None:
-                _accept_loss(run, offset, offset + group.count * PIECE_BYTES, group.error)
-            else:
-                await _write(volume, offset, b"".join(group.contents))
-
-    sizes = {index: sum(piece.size for piece in each) for index, each in pieces_by_chunk.items()}
-    await run.transfer(sizes, total_bytes, restore_chunk, later_bytes)
-
-
-def _accept_loss(run: TaskRun, start: int, end: int, error: Corruption) -> None:
-    """List a lost range of the volume in the task of a partial restore. In any other restore, raise `error`."""
-    if not run.task.partial:
-        raise error
-    run.report_problem(f"bytes {start} to {min(end, run.task.source.size) - 1}: {error.where}")
-
-
-@dataclass
-class _AdjacentPieces:
-    """Adjacent pieces, from the number `first` on, that were all read or were all lost with the same object."""
-
-    first: int
-    error: Corruption | None
-    count: int = 0
-    contents: list[bytes] = field(default_factory=list)
-
-    def is_continued_by(self, number: int, error: Corruption | None) -> bool:
-        if number != self.first + self.count:
-            return False
-        if self.error is None or error is None:
-            return self.error is error
-        return self.error.where == error.where
-
-
-def _group_adjacent(pieces: list[Piece], results: list[bytes | Corruption]) -> list[_AdjacentPieces]:
-    """Group what was read for some pieces, so that each group needs one write or one entry in the list of losses."""
-    groups: list[_AdjacentPieces] = []
-    for piece, result in zip(pieces, results, strict=True):
-        error = result if isinstance(result, Corruption) else None
-        if not groups or not groups[-1].is_continued_by(piece.number, error):
-            groups.append(_AdjacentPieces(piece.number, error))
-        groups[-1].count += 1
-        if not isinstance(result, Corruption):
-            groups[-1].contents.append(result.ljust(PIECE_BYTES, b"\0"))
-    return groups
 
 
 async def fill_from_snapshot(run: TaskRun) -> None:
@@ -256,7 +163,7 @@ def nonzero_ranges(data: bytes) -> Iterator[tuple[int, int]]:
 
 async def _take_over(run: TaskRun, role: TaskRole) -> int:
     """Attach the staged volume to a holder of this term, which fences all other holders, and return the epoch."""
-    await _check_not_rolled_back(run)
+    await check_not_rolled_back(run)
     holder = holder_messages.encode(TaskHolder(run.context.term, role))
     request = mds_pb2.AttachVolumeRequest(volume=_staged(run.task), holder=holder, force=True)
     return int((await run.context.mds.namespace.AttachVolume(request)).epoch)
@@ -305,7 +212,7 @@ async def publish(run: TaskRun) -> None:
 async def clean_up(run: TaskRun) -> None:
     """Delete the snapshot that a copy has taken of its source, and any volume that remains at the staging path."""
     await run.delete_temporary_snapshot()
-    # The volume at the staging path may be in use. See `_check_not_rolled_back`.
+    # The volume at the staging path may be in use. See `check_not_rolled_back`.
     if await get_restore_time(run.context) != run.task.restored_ms:
         return
     with suppress(NotFound):

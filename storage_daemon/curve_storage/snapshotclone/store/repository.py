@@ -58,7 +58,8 @@ _SERIES_DIRECTORY: Final = re.compile(r"data-([0-9a-f]{16})/")
 _DELETE_BATCH: Final = 500
 _DELETE_PAUSES: Final = (1.0, 4.0, 0.0)
 """The seconds to wait after each attempt to delete an index."""
-_PARALLEL_READS: Final = 8
+_PARALLEL_READS: Final = 32
+"""After many incremental backups, each piece of a transfer can lie in another pack."""
 _MAX_GAP_BYTES: Final = 64 * KiB
 """Blobs of a pack that are at most this far apart are read with one request."""
 _USUAL_HEADER_BYTES: Final = 4 * KiB

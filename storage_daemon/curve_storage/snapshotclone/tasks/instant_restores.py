@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from curve_storage.client.backups import STAGING_DIRECTORY
 from curve_storage.errors import (
     Corruption,
     NotFound,
@@ -68,7 +69,10 @@ class InstantRestores:
                 # During the request to the MDS, a task may have finished its volume, or a new one may have started.
                 was_running = volume.restore.task in running
                 is_running = self._runner.get_run(volume.restore.task) is not None
-                if not was_running and not is_running:
+                # A deposed instance can create a staged volume after its task has ended, whose expiry then deletes it.
+                is_staged = volume.path == f"{STAGING_DIRECTORY}/{volume.restore.task}"
+                is_leftover = is_staged and volume.restore.task in self._context.table.tasks
+                if not (was_running or is_running or is_leftover):
                     await self._runner.submit(self._make_task(volume))
 
     def _make_task(self, volume: mds_pb2.Volume) -> Task:
@@ -80,4 +84,5 @@ class InstantRestores:
             target=TargetVolume(path=volume.path),
             instant=True,
         )
-        return replace(task, step="fill", volume_id=volume.id, error=None)
+        # The record may be that of a failed restore whose volume somebody has moved from its staging path.
+        return replace(task, step="fill", volume_id=volume.id, error=None, instant=True)

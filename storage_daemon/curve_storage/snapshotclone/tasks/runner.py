@@ -57,8 +57,8 @@ STEPS: Mapping[Kind, Steps] = {
     "delete": {DELETE_SNAPSHOT: TaskRun.delete_temporary_snapshot, "delete": backup_steps.delete},
     "verify": {"verify": verify_steps.verify},
     "restore": {
-        "create": volume_steps.create,
-        "fill": volume_steps.fill_from_backup,
+        "create": instant_restore.create_staged,
+        "fill": instant_restore.fill_staged,
         "publish": volume_steps.publish,
         CLEAN_UP: volume_steps.clean_up,
     },

@@ -122,8 +122,9 @@ class Supervisor:
 
     async def check_deadlines(self) -> None:
         """Update how long each running task has been without progress, and stop those that exceed their deadline."""
-        others_move = self._context.transfers.completed != self._completed
-        self._completed = self._context.transfers.completed
+        completed = self._context.transfers.completed + self._context.peers.completed
+        others_move = completed != self._completed
+        self._completed = completed
         self._stalls = {run: self._stalls.get(run) or Stall() for run in self._runner.list_runs()}
         for run, stall in self._stalls.items():
             stall.update(run.task, is_waiting=run.waiting is not None, others_move=others_move)
