@@ -6,7 +6,7 @@ import asyncio
 import fcntl
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
@@ -38,6 +38,7 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         for scenario in (
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
+            self._revoked_writes, self._revoked_mapping, self._revoked_but_unchanged,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -145,6 +146,70 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
                 self.world.fail("a mount that is cut off has kept a delegation for too long")
             reconnect()
         self._require(await self._read_all(self.reader, subject), [1, 2, 3], "late appends are misplaced")
+
+    async def _overwrite_while_cut_off(self, subject: Content, fault: str) -> None:
+        """Let the reader revoke the writer's delegation and sync a newer page, before the writer is back."""
+        reconnect = self._cut_off(self.writer)
+        if fault == "frozen":
+            self._freeze(self.writer, LEASE_TTL + 4 * MAX_DELAY)
+        elif fault == "dead":
+            self.world.kill(self.writer.process, power=False)
+        async with self._opened(self.reader, subject, os.O_RDWR) as handle:
+            await self.reader.kernel.lock(handle, fcntl.F_WRLCK, None, wait=True)
+            await self.reader.kernel.write(handle, 0, marked(2, PAGE))
+            await self.reader.kernel.sync(handle)
+        await asyncio.sleep(MAX_DELAY)
+        reconnect()
+        if fault == "dead":
+            self.writer.process.start()
+
+    async def _require_reported_loss(self, subject: Content, late: Handle) -> None:
+        with suppress(OSError):
+            await self.writer.kernel.sync(late)
+            self.world.fail("fsync succeeds for writes that are older than those of another mount")
+        for node in (self.reader, self.writer):
+            self._require(await self._read_all(node, subject), [2], "a late write has overwritten synced data")
+
+    async def _revoked_writes(self, subject: Content) -> None:
+        """The writer's next write asks for a new delegation, which must not cover the one that it had staged."""
+        kernel = self.writer.kernel
+        for fault in ("cut off", "frozen", "dead"):
+            async with self._opened(self.writer, subject, os.O_RDWR) as late:
+                await kernel.write(late, 0, marked(1, PAGE))
+                await self._overwrite_while_cut_off(subject, fault)
+                with suppress(OSError):
+                    await kernel.write(late, PAGE, marked(3, PAGE))
+                await self._require_reported_loss(subject, late)
+            await asyncio.sleep(_REPORTED)
+
+    async def _revoked_mapping(self, subject: Content) -> None:
+        """Both mounts change one page under a lock. The first has left the write-back to a recall that never came."""
+        kernel = kernel_of(self.writer)
+        async with self._opened(self.writer, subject, os.O_RDWR) as late:
+            await kernel.write(late, 0, marked(1, PAGE))
+            await kernel.lock(late, fcntl.F_WRLCK, None, wait=True)
+            kernel.store(late, 0, marked(3, PAGE))
+            await kernel.lock(late, fcntl.F_UNLCK, None)
+            await self._overwrite_while_cut_off(subject, "cut off")
+            await kernel.write_back(subject.node)
+            await asyncio.sleep(2 * _REPORTED)
+            await self._require_reported_loss(subject, late)
+
+    async def _revoked_but_unchanged(self, subject: Content) -> None:
+        """The other mount only reads, so a staged write and a mapped page arrive late, but are not lost."""
+        kernel = kernel_of(self.writer)
+        async with self._opened(self.writer, subject, os.O_RDWR) as late:
+            await kernel.write(late, 0, marked(1, PAGE))
+            await kernel.lock(late, fcntl.F_WRLCK, None, wait=True)
+            kernel.store(late, 0, marked(2, PAGE))
+            await kernel.lock(late, fcntl.F_UNLCK, None)
+            await kernel.write(late, PAGE, marked(3, PAGE))
+            reconnect = self._cut_off(self.writer)
+            self._require(await self._read_all(self.reader, subject), [1], "the writes were not delayed")
+            reconnect()
+            await asyncio.sleep(3 * _REPORTED)
+            self._require(await self._read_all(self.reader, subject), [2, 3], "late writes are missing")
+            await kernel.sync(late)
 
     async def _resent_append(self, subject: Content) -> None:
         """The data process dies after it has staged an append, but before its reply."""

@@ -151,7 +151,9 @@ class SharedFile:
         newer = None
         for change in (each for each in changes if each.facts[key] == value):
             there = change.sent if change.call.mount == mount else min(change.sent, change.seen)
-            newer = next((each for each in owed if each.call.begun > _over(change, each, there)), None)
+            # A change that has returned never overwrites a later one, even if it is sent after an outage.
+            over = min(there, change.call.done) if change.call.succeeded else there
+            newer = next((each for each in owed if each.call.begun > over), None)
             if newer is None:
                 return
         why = "which nobody has written" if newer is None else f"although this has come since: {newer.call}"
@@ -180,12 +182,6 @@ class SharedFile:
                 for change in other.writes:
                     if change.call.begun > call.done and min(change.sent, change.seen) != NEVER:
                         raise change.call.broken("a write takes effect after its lock was lost")
-
-
-def _over(change: Change, later: Change, there: float) -> float:
-    """Return the moment after which calls of `later`'s mount are ordered after `change`."""
-    same = change.call.mount == later.call.mount and change.call.succeeded
-    return min(there, change.call.done) if same else there
 
 
 class Log:

@@ -22,6 +22,7 @@ from curve_storage.fs.metaserver.cache_holders import CacheHolders
 from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.pending_replies import PendingReplies
+from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.leases import AcquireLease
 from tests.simulation.mutations.registry import FILES, mutation
 
@@ -172,6 +173,23 @@ def renames_do_not_flush(patch: pytest.MonkeyPatch) -> None:
 @mutation("Staged appends are committed at the offset that the mount has assumed", FILES, _CONTENT)
 def appends_are_committed_as_writes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OpenFile, "_commit_appends", partialmethod(OpenFile._commit_batch, is_last=True))
+
+
+@mutation(
+    "Writes under a revoked delegation are committed although another mount has changed the file", FILES, _CONTENT
+)
+def late_writes_are_accepted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Inode, "accepts_delayed_writes", lambda *_: True)
+
+
+@mutation("Writes under a revoked delegation are refused although the file is unchanged", FILES, _CONTENT)
+def late_writes_are_always_refused(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(delegations, "mark_revoked", lambda inode: setattr(inode, "delegated_to", 0))
+
+
+@mutation("A mapped page whose write-back was left to the recall is committed like a new write", FILES, _CONTENT)
+def late_mapped_pages_are_accepted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Filesystem, "_set_deferred_unlocks", lambda *_: None)
 
 
 @mutation("A new data process appends again what its predecessor has staged", FILES, _CONTENT)

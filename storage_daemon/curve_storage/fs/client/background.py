@@ -94,10 +94,14 @@ class BackgroundTasks:
         self._filesystem.objects.downloads.evict_idle()
 
     async def _flush_old(self) -> None:
-        """Start to flush the files whose staged writes are older than FLUSH_DELAY."""
+        """Start to flush the files whose staged writes are older than FLUSH_DELAY, or whose delegation was revoked."""
         filesystem = self._filesystem
         now = filesystem.clock.monotonic()
         for file in list(filesystem.files.values()):
+            inode = file.content.inode
+            # No recall will ask for these writes any more.
+            if file.has_delayed_writes and inode is not None and not file.is_delegated and not file.flushing.locked():
+                filesystem.on_recalled(file.ino)
             if file.staging_files and now - file.staged_since >= FLUSH_DELAY and not file.flushing.locked():
                 # The writes that arrive during the flush are younger, so their delay starts now.
                 file.staged_since = now

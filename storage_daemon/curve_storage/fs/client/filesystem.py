@@ -149,7 +149,9 @@ class Filesystem:
         for ino, handles in self.handles.by_inode.items():
             # The kinds of the locks that an earlier data process has acquired are not recorded.
             owners = {(owner, is_flock) for each in handles.values() for owner in each for is_flock in (False, True)}
-            self._get_open_file(ino).exclusive_owners = owners
+            file = self._get_open_file(ino)
+            file.exclusive_owners = owners
+            file.delegation.deferred_unlocks = int(ino in self.handles.deferred_pages)
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
         self.inherited_appends = {each.last_append_id for each in self._inherited if each.last_append_id}
         """The FUSE requests whose appends an earlier data process has staged, and may not have answered."""
@@ -376,7 +378,7 @@ class Filesystem:
             await file.append(request_id, bytes(data), self.now())
         else:
             try:
-                await file.write_through(request_id, offset, data, self.now())
+                await file.write_through(request_id, offset, data, self.now(), is_mapped=handle == 0)
             except NoSpace:
                 self.admission.on_out_of_space()
                 raise
@@ -464,8 +466,8 @@ class Filesystem:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""
         with self.using(ino) as file:
             # The commit also returns the delegation, unless more writes are likely. A shell, for example, closes the
-            # original descriptor of a redirection before anything has been written.
-            if not file.staging_files or self._has_other_writer(ino, handle):
+            # original descriptor of a redirection before anything has been written. A mapping outlives close(2).
+            if not file.staging_files or file.delegation.deferred_unlocks or self._has_other_writer(ino, handle):
                 await file.flush()
             elif (failure := await file.return_delegation(is_contended=False)) is not None:
                 raise failure
@@ -533,6 +535,8 @@ class Filesystem:
         # The inode shows whether an earlier data process had the delegation. The file may have been deleted.
         with suppress(OSError, CurveError):
             self.expects_writes = file.local_view(await file.content.get_inode()).size > 0
+        # The last mapping has ended, and the kernel has written back its pages.
+        self._set_deferred_unlocks(file, 0)
         await file.return_delegation(is_contended=False)
 
     def on_forgotten(self, ino: int) -> None:
@@ -590,18 +594,29 @@ class Filesystem:
         under a delegation it is left to the recall.
         """
         with self.using(ino) as file:
-            is_deferred = file.is_delegated and not (file.delegation.is_recalled or file.delegation.returns_in_progress)
             owners = {each for each in file.exclusive_owners if self.handles.has_locked(ino, each[0])}
             file.exclusive_owners = owners
-            if owners and not is_deferred:
-                await self._write_back_mappings(file)
+            if owners and self._may_be_mapped(ino):
+                if file.is_delegated and await file.acquire_delegation() and not file.delegation.is_recalled:
+                    self._set_deferred_unlocks(file, file.delegation.deferred_unlocks + 1)
+                else:
+                    await self._write_back_mappings(file)
             await file.flush()
 
     async def _write_back_mappings(self, file: OpenFile) -> None:
         inode = file.content.inode
         is_empty = inode is not None and not file.local_view(inode).size
+        deferred_unlocks = file.delegation.deferred_unlocks
         if self._may_be_mapped(file.ino) and not is_empty:
             await self.pages.write_back(file.ino)
+        # The pages of a later unlock may have missed this.
+        if file.delegation.deferred_unlocks == deferred_unlocks:
+            self._set_deferred_unlocks(file, 0)
+
+    def _set_deferred_unlocks(self, file: OpenFile, count: int) -> None:
+        file.delegation.deferred_unlocks = count
+        if self.metadata.calls.fatal_error is None:
+            self.handles.set_deferred_pages(file.ino, count > 0)
 
     # ---- The kernel's caches
 

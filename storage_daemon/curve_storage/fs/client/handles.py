@@ -19,6 +19,7 @@ The records are:
 - `_EVER_LOCKED` keeps an inode in `ever_locked` when a compaction omits its obsolete `_LOCKED` records.
 - `_FAILED` sets or clears a handle's error, and `_REPORTED` notes that fsync has returned it.
 - `_INODE_ERROR` sets or clears an inode's error.
+- `_DEFERRED_PAGES` adds an inode to `deferred_pages` or, with the value 0, removes it.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from struct import Struct
 from typing import Final
 
 _RECORD: Final = Struct("<BQQQ")
-_OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _FAILED, _REPORTED, _INODE_ERROR = range(8)
+_OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _FAILED, _REPORTED, _INODE_ERROR, _DEFERRED_PAGES = range(9)
 _COMPACTION_THRESHOLD: Final = 20_000
 """The number of obsolete records after which the log is compacted."""
 
@@ -50,6 +51,7 @@ class HandleTable:
         reported: The handles in `errors` whose fsync has returned the error.
         failed_write: The handles in `errors` for which a write has returned the error in this process.
         inode_errors: The errno for each inode whose dropped writes no fsync in this mount has reported yet.
+        deferred_pages: The open inodes with `Delegation.deferred_unlocks`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -59,6 +61,7 @@ class HandleTable:
         self.reported: set[int] = set()
         self.failed_write: set[int] = set()
         self.inode_errors: dict[int, int] = {}
+        self.deferred_pages: set[int] = set()
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         data = path.read_bytes()
@@ -114,6 +117,11 @@ class HandleTable:
         if self.inode_errors.get(ino, 0) != error_number:
             self._append(_INODE_ERROR, 0, ino, error_number)
 
+    def set_deferred_pages(self, ino: int, is_deferred: bool) -> None:
+        """Record whether a file's mappings may have changed pages that an unlock should have made visible."""
+        if (ino in self.deferred_pages) != is_deferred:
+            self._append(_DEFERRED_PAGES, 0, ino, int(is_deferred))
+
     def _append(self, kind: int, handle: int, ino: int, value: int) -> None:
         """Append a record to the log and apply it to the in-memory state."""
         try:
@@ -159,9 +167,14 @@ class HandleTable:
             self.inode_errors.pop(ino, None)
             if value:
                 self.inode_errors[ino] = value
+        elif kind == _DEFERRED_PAGES:
+            self.deferred_pages.discard(ino)
+            if value:
+                self.deferred_pages.add(ino)
         if not handles:
             del self.by_inode[ino]
             self.ever_locked.discard(ino)
+            self.deferred_pages.discard(ino)
 
     def _forget_error(self, handle: int) -> None:
         self.errors.pop(handle, None)
@@ -180,6 +193,7 @@ class HandleTable:
                     records.append((_REPORTED, handle, ino, 0))
         records += [(_INODE_ERROR, 0, ino, error_number) for ino, error_number in self.inode_errors.items()]
         records += [(_EVER_LOCKED, 0, ino, 0) for ino in self.ever_locked]
+        records += [(_DEFERRED_PAGES, 0, ino, 1) for ino in self.deferred_pages]
         fresh = self._path.with_suffix(".new")
         fresh.write_bytes(b"".join(_RECORD.pack(*record) for record in records))
         file = os.open(fresh, os.O_RDWR | os.O_CLOEXEC)

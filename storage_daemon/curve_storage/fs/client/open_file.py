@@ -22,8 +22,9 @@ A staging file has three measures. For example, after the same 4 KiB of the file
 Each staged write has a checksum, which is *verified* when the data is read for a commit. The application's reads are
 *unverified*, because they may want only a part of a write. So is the copy to the disk cache that follows a commit.
 
-Writes are staged only while the mount has the file's write *delegation* (see `delegation`). Staged appends assume the
-file's present size, but are committed with `Append`. They thus overwrite nothing even if the delegation was revoked.
+Writes are staged only while the mount has the file's write *delegation* (see `delegation`). If that is revoked and
+another mount changes the file, their flush fails. Staged appends assume the file's present size, but are committed with
+`Append`. They thus overwrite nothing, and succeed even then.
 
 `Inode.version` grows by one with each change of the content.
 """
@@ -56,7 +57,7 @@ from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.metadata.ops.journaled import changes_content
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice, overlap
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
-from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, ReturnDelegation
+from curve_storage.fs.protocol.requests.delegations import CHANGED_SINCE_REVOCATION, AcquireDelegation, ReturnDelegation
 from curve_storage.fs.protocol.requests.slices import MAX_SLICES_PER_COMMAND, Allocate, Append, SetWriteError, Write
 from curve_storage.fuse.ops import Buffer
 from curve_storage.units import MiB
@@ -138,7 +139,7 @@ class OpenFile:
     def local_view(self, inode: Inode) -> Inode:
         """Return the newest known inode with its size and times adjusted for the staged writes."""
         inode = self.content.update_inode(inode)
-        if not self.staging_files:
+        if not self.staging_files or self._is_superseded(inode):
             return inode
         # This is the time of the last staged write. It is 0 in a staging file that holds no write yet.
         time = self.staging_files[-1].time or inode.mtime
@@ -147,6 +148,15 @@ class OpenFile:
         # file.
         stored = inode.stored_bytes + sum(each.size - each.preallocated for each in self.staging_files)
         return replace(inode, size=size, stored_bytes=stored, mtime=time, ctime=max(inode.ctime, time))
+
+    def _is_superseded(self, inode: Inode) -> bool:
+        """Return whether the staged writes are older than the content of an inode, and so must not hide it."""
+        return not inode.accepts_delayed_writes(self._metadata.session)
+
+    @property
+    def has_delayed_writes(self) -> bool:
+        """Whether there may be data that applications expect other mounts to see, but that is not committed."""
+        return bool(self.staging_files) or self.delegation.deferred_unlocks > 0
 
     @property
     def is_delegated(self) -> bool:
@@ -161,19 +171,30 @@ class OpenFile:
 
     async def acquire_delegation(self) -> bool:
         """Acquire or confirm the write delegation unless another mount uses the file, and return `may_stage`."""
+        if self.may_stage:
+            return True
         now = self._metadata.clock.monotonic
-        requested_at = now()
-        if not self.may_stage and self.delegation.may_request(requested_at):
-            command = AcquireDelegation(self.ino, self._metadata.session)
-            reply = await self._metadata.execute(self.ino, command, expected=(errno.EBUSY,))
-            if reply.inode is not None:
-                self._record_change(reply.inode, is_in_page_cache=False)
-                self.delegation.on_confirmed(requested_at)
-            elif reply.errno:
-                await self.return_delegation(is_contended=True)
-            else:
-                self.delegation.paused_until = now() + PAUSE_SECONDS
+        delegation = self.delegation
+        async with delegation.requesting:
+            requested_at = now()
+            # Another request may have got it during the wait.
+            if not (
+                (self.is_delegated and delegation.is_confirmed(requested_at)) or delegation.is_paused(requested_at)
+            ):
+                await self._request_delegation(requested_at)
         return self.may_stage
+
+    async def _request_delegation(self, requested_at: float) -> None:
+        command = AcquireDelegation(self.ino, self._metadata.session, self.has_delayed_writes)
+        reply = await self._metadata.execute(self.ino, command, expected=(errno.EBUSY,))
+        if reply.inode is not None:
+            self._record_change(reply.inode, is_in_page_cache=False)
+            self.delegation.on_confirmed(requested_at)
+        # A write cannot wait for pages to be written back, so that is left to the other mount's recall.
+        elif reply.errno and not self.delegation.deferred_unlocks:
+            await self.return_delegation(is_contended=True)
+        else:
+            self.delegation.paused_until = self._metadata.clock.monotonic() + PAUSE_SECONDS
 
     async def return_delegation(self, *, is_contended: bool) -> Exception | None:
         """Commit the staged writes and return the write delegation. Further writes are synchronous meanwhile.
@@ -280,10 +301,10 @@ class OpenFile:
 
     async def read(self, offset: int, size: int) -> Buffer:
         """Read a range of the committed content, overlaid with the staged writes."""
-        append_offset = self.staging_files[0].append_offset if self.staging_files else None
-        # If the delegation was revoked, appends may not land where they were staged. Only their commit can tell.
-        if append_offset is not None and append_offset != (await self.content.get_inode()).size:
-            await self.flush()
+        # After a revocation, the flush drops the staged writes or finds the place of appends. fsync reports a failure.
+        if self.staging_files and self._is_superseded(await self.content.get_inode()):
+            with suppress(OSError):
+                await self.flush()
         # Read the staged data first. A concurrent flush removes it, but only after the committed content includes it.
         staged = [
             part for staging_file in self.staging_files for part in staging_file.unverified_parts(offset, offset + size)
@@ -382,9 +403,10 @@ class OpenFile:
 
         An fsync on any mount then reports it. Pass 0 to clear it once it has been reported.
         """
+        command = SetWriteError(self.ino, error_number, delayed=error_number != 0 and self.has_delayed_writes)
         # The file may have been deleted, or its lock may have been revoked.
         with suppress(OSError):
-            reply = await self._metadata.execute(self.ino, SetWriteError(self.ino, error_number))
+            reply = await self._metadata.execute(self.ino, command)
             self._record_change(reply.inode, is_in_page_cache=False)
 
     async def _commit_staging_file(self, staging_file: StagingFile) -> None:
@@ -424,7 +446,7 @@ class OpenFile:
         slices = await self._finish_upload(staging_file, ranges)
         # The quota for staged writes was reserved before they were acknowledged.
         returned_by = self._returned_by(staging_file) if is_last else 0
-        command = Write(self.ino, slices, staging_file.time, reserved=True, returned_by=returned_by)
+        command = Write(self.ino, slices, staging_file.time, reserved=True, returned_by=returned_by, delayed=True)
         await self._commit(command, staging_file.request_id(ranges), staging_file.read_unverified)
         # Record the progress, so that the next data process does not commit this batch again.
         if not is_last:
@@ -438,6 +460,7 @@ class OpenFile:
         """
         if (
             staging_file.size > MAX_JOURNALED_DATA
+            or not self.is_delegated
             or staging_file in self._uploads
             or not self._metadata.can_journal_data(self.ino, max([end - start for start, end in ranges]))
             or not self._budgets.take_inline(self.content.inode, ranges)
@@ -446,7 +469,7 @@ class OpenFile:
         parts = [(low, staging_file.read_verified(low, high - low)) for low, high in ranges]
         slices = [self._objects.inline_slice(low, data) for low, data in parts]
         before = self.content.inode
-        command = Write(self.ino, slices, staging_file.time, returned_by=self._returned_by(staging_file))
+        command = Write(self.ino, slices, staging_file.time, returned_by=self._returned_by(staging_file), delayed=True)
         reply = self._metadata.journal_with_data(command, staging_file.request_id(ranges))
         if reply is None or reply.inode is None:
             return False
@@ -504,6 +527,8 @@ class OpenFile:
             reply = await self._metadata.execute(self.ino, command, request_id, expected=(errno.ERANGE,))
         except OSError as error:
             refusal = error
+            if error.errno == CHANGED_SINCE_REVOCATION:
+                refusal = OSError(errno.EIO, "this mount's delegation was revoked, and another mount changed the file")
         finally:
             # The objects no longer need to be protected from the collection of orphans.
             self._objects.release(command.slices)
@@ -524,18 +549,23 @@ class OpenFile:
             await self._cache.on_written(before, reply.inode, ranges, read)
         return True
 
-    async def write_through(self, request_id: int, offset: int, data: memoryview, time: int) -> None:
+    async def write_through(
+        self, request_id: int, offset: int, data: memoryview, time: int, *, is_mapped: bool
+    ) -> None:
         """Upload and commit a write before returning.
 
         This serves synchronous writes, and those that may not be staged, for example because quota is short. After a
         crash the kernel resends an unanswered write, which the metaserver recognizes as a duplicate by its FUSE
         `request_id`. Staging and flushing the write would commit it under another ID.
+
+        `is_mapped` means that the kernel is writing back pages of a mapping.
         """
+        delayed = is_mapped and self.delegation.deferred_unlocks > 0
         read = partial(_bytes_at, data, offset)
         await self.flush()
         try:
             slices = await self._create_slices(_split_at_chunks(offset, offset + len(data)), read)
-            await self._commit(Write(self.ino, slices, time), request_id, read)
+            await self._commit(Write(self.ino, slices, time, delayed=delayed), request_id, read)
         except OSError as error:
             raise _application_error(error) from None
 

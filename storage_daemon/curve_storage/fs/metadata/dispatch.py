@@ -157,6 +157,7 @@ def run_session_command(
     _track_uncommitted_objects(session, command)
     if isinstance(command, MaintenanceCommand):
         return _run_maintenance_command(partition, session, session_id, command)
+    partition.session = session_id
     _block_on_own_journals(partition, session, session_id, command)
     _check_may_change(partition, session, session_id, command)
     # The mount has reserved quota for this write in advance, so the growth is taken from that reservation.

@@ -129,6 +129,7 @@ class Partition:
         ended_leases: The quota directories in which the request has ended a lease.
         space_changes: What the request adds to the space usage, by quota directory.
         removes_xattrs: Whether the request has removed an extended attribute. See `_count_space`.
+        session: The mount whose command or journal is being applied, or 0.
         lease: While a journal is applied, the ID of its lease, to which new inodes belong. Otherwise 0.
         unreleased_leases: The leases whose journals the calling mount has yet to finish. They cause a conflict even if
             they have expired, because a command that overtook such a journal would get it rejected.
@@ -146,6 +147,7 @@ class Partition:
     ) -> None:
         self.filesystem = filesystem
         self.number = number
+        self.session = 0
         self.lease = 0
         self.reserving_session = 0
         self.removes_xattrs = False

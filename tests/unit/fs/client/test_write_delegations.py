@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import stat
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import pytest
@@ -171,3 +174,98 @@ async def test_mapped_pages_are_written_back_for_the_next_lock_holder(world: Any
     assert written_back == [world.node]
     assert await lock_and_unlock(exclusive=True) == 1
     assert await lock_and_unlock(exclusive=False) == 0
+
+
+async def revoke(world: Any) -> Any:
+    """Have another mount revoke the delegation of mount 1, and return that mount, which has the file open."""
+    del world.mounts[1]
+    world.wait(int(LEASE_TTL) + 1)
+    other = world.mount(2)
+    other.handle = await other.open()
+    return other
+
+
+@pytest.mark.parametrize("first_call", ["sync", "close", "read", "write", "sync in the next data process"])
+@pytest.mark.parametrize("change", ["synced write", "staged write", "truncation"])
+async def test_late_writes_are_refused_after_another_mount_has_changed_the_file(
+    world: Any, writer: Any, change: str, first_call: str
+) -> None:
+    other = await revoke(world)
+    expected = b"" if change == "truncation" else b"new"
+    if change == "truncation":
+        await other.files.flush_and_execute(0, SetAttributes(world.node, 1, size=0))
+    else:
+        await other.write(expected, flags=os.O_DSYNC if change == "synced write" else 0)
+    if first_call == "read":
+        assert (await writer.files.query_inode(world.node, GetInode(world.node))).size == len(expected)
+        assert await writer.read() == expected
+    elif first_call == "sync in the next data process":
+        handle = writer.handle
+        writer = world.mount(1, generation=2)
+        writer.handle = handle
+    elif first_call != "sync":
+        # A new delegation must not make the old writes acceptable again.
+        writer.files.files[world.node].delegation._valid_until = 0.0
+        close = partial(writer.files.close, world.node, writer.handle)
+        with pytest.raises(OSError) as raised:
+            await (close() if first_call == "close" else writer.write(b"!", offset=9, handle=writer.handle))
+        assert raised.value.errno == errno.EIO
+    with pytest.raises(OSError, match="Input/output error"):
+        await writer.sync(writer.handle)
+    await other.sync(other.handle)
+    assert await other.read(os.O_DIRECT) == expected
+    await writer.write(b"again", handle=writer.handle)
+    await writer.sync(writer.handle)
+    assert await other.read(os.O_DIRECT) == b"again"
+
+
+async def test_late_writes_are_committed_if_no_other_mount_has_changed_the_content(world: Any, writer: Any) -> None:
+    other = await revoke(world)
+    await other.files.flush_and_execute(0, SetAttributes(world.node, 1, mode=0o600))
+    await other.files.metadata.execute(world.node, AcquireDelegation(world.node, 2))
+    await writer.files.query_inode(world.node, GetInode(world.node))
+    await writer.write(b"!", offset=6)
+    await writer.sync(writer.handle)
+    assert await other.read(os.O_DIRECT) == b"staged!"
+
+
+async def test_late_writes_do_not_overtake_those_under_a_later_revoked_delegation(world: Any, writer: Any) -> None:
+    other = await revoke(world)
+    await other.write(b"new")
+    del world.mounts[2]
+    world.wait(int(LEASE_TTL) + 1)
+    with pytest.raises(OSError):
+        await writer.flush()
+    await other.sync(other.handle)
+    assert await other.read() == b"new"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_mapped_page_of_an_earlier_lock_holder_overwrites_no_newer_data(
+    world: Any, writer: Any, is_changed: bool, restarts: bool
+) -> None:
+    await writer.lock(writer.handle)
+    await writer.locking.unlock(world.node, FileLock(0, writer.handle, 0, MAX_INT64, False, True))
+    other = await revoke(world)
+    if is_changed:
+        await other.write(b"newest", flags=os.O_DSYNC)
+    mount = world.mount(1, generation=2) if restarts else writer
+    with pytest.raises(OSError) if is_changed else nullcontext():
+        await mount.files.write_back(next(world.numbers), world.node, 0, memoryview(b"mapped"), 0)
+        await mount.sync(writer.handle)
+    await other.sync(other.handle)
+    assert await other.read(os.O_DIRECT) == (b"newest" if is_changed else b"mapped")
+
+
+async def test_close_keeps_the_delegation_while_a_mapping_has_pages_for_the_next_lock_holder(
+    world: Any, writer: Any
+) -> None:
+    written_back: list[int] = []
+    await writer.lock(writer.handle)
+    writer.files.kernel.invalidate_pages = written_back.append
+    await writer.locking.unlock(world.node, FileLock(0, writer.handle, 0, MAX_INT64, False, True))
+    await writer.write(b"more")
+    await writer.files.close(world.node, writer.handle)
+    await world.mount(2).read()
+    assert written_back == [world.node]

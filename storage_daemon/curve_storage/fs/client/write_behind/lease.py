@@ -201,7 +201,10 @@ class HeldLease:
     # ---- Operations that require a valid lease
 
     def _partition(self) -> LeasedPartition:
-        return LeasedPartition(self.inodes, self._context.filesystem, self._context.partition, self._state, self.id)
+        context = self._context
+        return LeasedPartition(
+            self.inodes, context.filesystem, context.partition, self._state, self.id, context.session
+        )
 
     def query(self, query: BaseQuery[ReplyT]) -> ReplyT:
         """Answer a query from the local copy. Raises NotCachedError if the copy is insufficient."""

@@ -63,6 +63,7 @@ class LeaseContext:
     ) -> None:
         self.filesystem = remote.filesystem_id
         self.partition = partition_ino >> INO_BITS
+        self.session = remote.session
         self.clock = remote.clock
         self.on_contention = on_contention
         self.on_lost = on_lost

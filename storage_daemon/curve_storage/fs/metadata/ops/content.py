@@ -22,12 +22,15 @@ from curve_storage.fs.protocol.model import (
     Inode,
 )
 from curve_storage.fs.protocol.requests.base import InodeReply
+from curve_storage.fs.protocol.requests.delegations import CHANGED_SINCE_REVOCATION
 from curve_storage.fs.protocol.requests.slices import Allocate, Append, SetWriteError, Write
 
 
 def write(partition: Partition, request: Write) -> InodeReply:
     """Add slices to a file and charge the growth to the quotas."""
     inode = partition.inode(request.ino)
+    if request.delayed and not inode.accepts_delayed_writes(partition.session):
+        fail(CHANGED_SINCE_REVOCATION)
     if not all(slices.is_valid_slice(partition, each) for each in request.slices):
         fail(errno.EINVAL)
     for each in request.slices:
@@ -142,8 +145,10 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
 def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
     """Store in an inode the errno with which a mount has dropped writes to the file, or clear it with 0."""
     inode = partition.inode(request.ino)
-    inode.write_error = request.errno
-    partition.mark_changed(inode)
+    # Another mount that has written the file since a revocation has lost nothing, so its fsync must not fail.
+    if not request.delayed or inode.accepts_delayed_writes(partition.session):
+        inode.write_error = request.errno
+        partition.mark_changed(inode)
     return InodeReply(inode=inode)
 
 
@@ -153,6 +158,8 @@ def _new_version(partition: Partition, inode: Inode) -> int:
         fail(errno.EISDIR if inode.is_directory else errno.EINVAL)
     partition.mark_changed(inode)
     inode.version += 1
+    if inode.revoked_from != partition.session:
+        inode.revoked_from = 0
     # If a lease's journal is lost, its version numbers are assigned again. The lease's ID tells the two uses apart.
     inode.version_lease = partition.lease
     return inode.charged_bytes

@@ -12,7 +12,9 @@ command that creates a file can also delegate it, and the one that commits its l
 small file costs no further command.
 
 A delegation is *revoked* if its holder has been out of contact for LEASE_TTL, or has not answered a recall for
-MAX_RECALL_SECONDS. The holder's writes are still committed if they arrive later.
+MAX_RECALL_SECONDS. The inode then names that mount in `revoked_from`, until another one changes the content. Up to that
+moment, the writes that it has delayed are still committed. Afterwards they are refused, because they could overwrite
+newer data, and the mount reports the loss to its applications. Appends overwrite nothing, and are always committed.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import errno
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
 from curve_storage.fs.metadata.state import InodeLease
+from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.base import InodeReply, Reply
 from curve_storage.fs.protocol.requests.delegations import (
     AcquireDelegation,
@@ -48,6 +51,8 @@ def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
     inode = partition.inode(request.ino)
     if not inode.is_file:
         fail(errno.EINVAL)
+    if request.has_delayed_writes and not inode.accepts_delayed_writes(request.session):
+        return InodeReply()
     if not inode.delegated_to:
         inode.delegated_to = request.session
         partition.mark_changed(inode)
@@ -79,6 +84,12 @@ def revoke(partition: Partition, request: RevokeDelegation) -> Reply:
     state = describe(partition, RecallDelegation(request.ino, request.holder))
     # Unlike `inode`, `peek` keeps the ID of an expired write lease, so that its late journal can still be applied.
     if state.still_held and (state.is_abandoned or request.force) and (inode := partition.peek(request.ino)):
-        inode.delegated_to = 0
+        mark_revoked(inode)
         partition.mark_changed(inode)
     return Reply()
+
+
+def mark_revoked(inode: Inode) -> None:
+    """End the delegation in an inode, although its holder may still have delayed writes."""
+    inode.revoked_from = inode.delegated_to
+    inode.delegated_to = 0

@@ -25,7 +25,7 @@ import errno
 from typing import Final
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import journaled, leases
+from curve_storage.fs.metadata.ops import delegations, journaled, leases
 from curve_storage.fs.metadata.ops.journaled import LeasedPartition
 from curve_storage.fs.metadata.partition import MAX_TICK_MS, KeyReader, Partition, fail
 from curve_storage.fs.metadata.sessions import MountSession
@@ -131,7 +131,9 @@ def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[Jo
     # All entries add to this dictionary, so that the space counters are updated once for the whole batch.
     space_changes: dict[int, SpaceUsage] = {}
     for command in changes:
-        step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
+        step = LeasedPartition(
+            overlay, partition.filesystem, partition.number, partition.state, lease, partition.session
+        )
         step.space_changes = space_changes
         # The batch also has one set of the inodes whose names other mounts must stop caching.
         step.stale_names = partition.stale_names
@@ -170,7 +172,7 @@ def invalidate_inodes(partition: Partition, request: InvalidateInodes, session_i
             inode.truncations += _INVALIDATION_INCREMENT
             # The journal may have returned the file's delegation, so the mount no longer knows that it has it.
             if inode.delegated_to == session_id:
-                inode.delegated_to = 0
+                delegations.mark_revoked(inode)
     return Reply()
 
 

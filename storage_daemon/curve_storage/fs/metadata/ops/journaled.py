@@ -36,8 +36,11 @@ class LeasedPartition(Partition):
     metaserver updates them only after the whole batch.
     """
 
-    def __init__(self, stored: KeyReader, filesystem: int, number: int, state: PartitionState, lease: int) -> None:
+    def __init__(
+        self, stored: KeyReader, filesystem: int, number: int, state: PartitionState, lease: int, session: int
+    ) -> None:
         super().__init__(stored, filesystem, number, state=state)
+        self.session = session
         self.lease = lease
         self.added_bytes = self.added_files = 0
         self.charged_inode: Inode | None = None

@@ -5,6 +5,7 @@ See `fs.metadata.ops.delegations` for the rules, and `traits` for how mounts and
 
 from __future__ import annotations
 
+import errno
 from typing import Final
 
 from curve_storage.fs.protocol.model import Number
@@ -13,6 +14,8 @@ from curve_storage.fs.protocol.requests.traits import Changes, CommandTraits, Qu
 
 MAX_RECALL_SECONDS: Final = 30.0
 """Seconds after which a delegation is revoked from a mount that is in contact, but has not returned it."""
+CHANGED_SINCE_REVOCATION: Final = errno.ECANCELED
+"""The errno with which a delayed `Write` is refused, because it could overwrite newer data of another mount."""
 
 
 class DelegationReply(Reply):
@@ -32,10 +35,14 @@ class AcquireDelegation(BaseCommand[InodeReply], tag=180):
 
     If another mount has the file open, the reply has no inode. It also has EBUSY if the leader has found that out only
     after applying the command. The sender must then return the delegation.
+
+    A sender that still `has_delayed_writes` is refused too if those are no longer accepted. They would otherwise pass
+    for writes under the new delegation.
     """
 
     ino: Number
     session: Number
+    has_delayed_writes: bool = False
 
     traits = CommandTraits(
         sender=Sender.WRITING_MOUNT,

@@ -61,6 +61,9 @@ class Write(BaseCommand[InodeReply], tag=12):
 
     `time` is the time of the last write. If `reserved` is set, the command uses the mount's quota reservation.
     `returned_by` is the sender's session ID if the command also returns the file's write delegation, otherwise 0.
+
+    `delayed` means that the mount has already acknowledged the data under the delegation. If that has been revoked and
+    another mount has changed the file since, the command fails with CHANGED_SINCE_REVOCATION.
     """
 
     ino: Number
@@ -68,6 +71,7 @@ class Write(BaseCommand[InodeReply], tag=12):
     time: Time
     reserved: bool = False
     returned_by: Number = 0
+    delayed: bool = False
 
     # The application already has its reply, so a full disk refuses writes earlier, in `GetWriteBudget`.
     traits = CommandTraits(
@@ -130,10 +134,14 @@ class Allocate(BaseCommand[InodeReply], tag=14):
 
 
 class SetWriteError(BaseCommand[InodeReply], tag=28):
-    """Store in a file's inode the errno of dropped writes, or clear it with 0 after fsync has reported it."""
+    """Store in a file's inode the errno of dropped writes, or clear it with 0 after fsync has reported it.
+
+    If the writes were `delayed`, the error is stored only if they would still have been accepted. See `Write`.
+    """
 
     ino: Number
     errno: Uint32
+    delayed: bool = False
 
     traits = CommandTraits(
         sender=Sender.WRITING_MOUNT,
