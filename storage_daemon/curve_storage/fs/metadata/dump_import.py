@@ -74,10 +74,12 @@ def import_page(partition: Partition, request: ImportPage) -> int:
 def _imported_value(key: bytes, value: bytes) -> bytes:
     """Return a value of the dump without the parts that apply only to the dumped file system.
 
-    The leases on inodes and the quota reservations belong to its mounts, and `captures` are the snapshots that it was
-    still taking. `garbage` counts its objects that await deletion, whose keys are not imported. The lease counter is
-    kept, so that no new lease gets an ID that the dump's inodes still contain.
+    The leases, the delegations and the quota reservations belong to its mounts, and `captures` are the snapshots that
+    it was still taking. `garbage` counts its objects that await deletion, whose keys are not imported. The lease
+    counter is kept, so that no new lease gets an ID that the dump's inodes still contain.
     """
+    if key.startswith(keys.INODE):
+        return encode(msgspec.structs.replace(decode_inode(value), delegated_to=0, revoked_from=0))
     if key == keys.STATE:
         return encode(msgspec.structs.replace(decode_state(value), leases={}, reservations=[], captures={}))
     if key.startswith(keys.SPACE):

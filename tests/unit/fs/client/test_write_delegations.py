@@ -14,6 +14,8 @@ import pytest
 
 from curve_storage.fs.client.meta import client
 from curve_storage.fs.client.read_cache.inodes import is_leasable
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, FileLock
 from curve_storage.fs.protocol.requests.attributes import GetInode, PeekInode, SetAttributes
 from curve_storage.fs.protocol.requests.base import RequestHeader
@@ -21,6 +23,7 @@ from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, Re
 from curve_storage.fs.protocol.requests.directories import CreateInode, ListDirectory, Lookup
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL, LEASE_VALID_SECONDS, AcquireLease
 from curve_storage.fs.protocol.requests.locks import SetLock
+from curve_storage.fs.protocol.requests.partitions import ImportPage
 from curve_storage.fs.protocol.requests.reservations import ReserveQuota
 from curve_storage.fs.protocol.requests.sessions import EvictSession
 from curve_storage.fs.protocol.requests.slices import GetSlices, Write
@@ -269,3 +272,11 @@ async def test_close_keeps_the_delegation_while_a_mapping_has_pages_for_the_next
     await writer.files.close(world.node, writer.handle)
     await world.mount(2).read()
     assert written_back == [world.node]
+
+
+async def test_imported_file_is_not_delegated_to_a_mount_of_the_dumped_file_system(world: Any, writer: Any) -> None:
+    dumped = Partition(world.engine, 1, 0)
+    pairs = [*dumped.scan_prefix(keys.INODE), *dumped.scan_prefix(keys.STATE)]
+    world.apply(RequestHeader(1, 2, 0), ImportPage(attempt=1, pairs=pairs))
+    reply = world.query(RequestHeader(1, 2, 0, session=7), GetInode(world.node))
+    assert reply.leased is None and not reply.inode.delegated_to
