@@ -146,6 +146,9 @@ class Filesystem:
         self._name_executor = ThreadPoolExecutor(thread_name_prefix="names")
         for ino, staging_files in staging.load_all(self._staged, objects.stores.get_cipher()).items():
             self._get_open_file(ino).staging_files = staging_files
+            for each in staging_files:
+                if each.last_append_id:
+                    self.handles.on_inherited_append(ino, each.last_append_id)
         for ino, handles in self.handles.by_inode.items():
             # The kinds of the locks that an earlier data process has acquired are not recorded.
             owners = {(owner, is_flock) for each in handles.values() for owner in each for is_flock in (False, True)}
@@ -153,8 +156,6 @@ class Filesystem:
             file.exclusive_owners = owners
             file.delegation.deferred_unlocks = int(ino in self.handles.deferred_pages)
         self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
-        self.inherited_appends = {each.last_append_id for each in self._inherited if each.last_append_id}
-        """The FUSE requests whose appends an earlier data process has staged, and may not have answered."""
 
     @property
     def kernel(self) -> KernelNotifier:

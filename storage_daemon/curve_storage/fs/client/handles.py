@@ -2,7 +2,7 @@
 
 The kernel does not tell a new process which files are open, so each change is appended to a log file before its request
 is answered. A record is a kind (u8), a handle, an inode number and a value (each u64, little-endian). The value is a
-lock owner or an errno, depending on the kind. Replaying a record twice is harmless.
+lock owner, an errno or a request ID, depending on the kind. Replaying a record twice is harmless.
 
 A *handle* is the number by which the kernel refers to one open file, and a *lock owner* is the kernel's ID for the
 process or open file that holds a lock. A write error arises when writes that were already acknowledged have to be
@@ -20,6 +20,7 @@ The records are:
 - `_FAILED` sets or clears a handle's error, and `_REPORTED` notes that fsync has returned it.
 - `_INODE_ERROR` sets or clears an inode's error.
 - `_DEFERRED_PAGES` adds an inode to `deferred_pages` or, with the value 0, removes it.
+- `_INHERITED_APPEND` sets an inode's entry in `inherited_appends`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from typing import Final
 
 _RECORD: Final = Struct("<BQQQ")
 _OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _FAILED, _REPORTED, _INODE_ERROR, _DEFERRED_PAGES = range(9)
+_INHERITED_APPEND: Final = 9
 _COMPACTION_THRESHOLD: Final = 20_000
 """The number of obsolete records after which the log is compacted."""
 
@@ -52,6 +54,8 @@ class HandleTable:
         failed_write: The handles in `errors` for which a write has returned the error in this process.
         inode_errors: The errno for each inode whose dropped writes no fsync in this mount has reported yet.
         deferred_pages: The open inodes with `Delegation.deferred_unlocks`.
+        inherited_appends: For each open inode, the last FUSE request whose append an earlier data process has staged,
+            and may not have answered. There is only one, because the kernel sends a file's appends one at a time.
     """
 
     def __init__(self, path: Path) -> None:
@@ -62,6 +66,7 @@ class HandleTable:
         self.failed_write: set[int] = set()
         self.inode_errors: dict[int, int] = {}
         self.deferred_pages: set[int] = set()
+        self.inherited_appends: dict[int, int] = {}
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         data = path.read_bytes()
@@ -122,6 +127,10 @@ class HandleTable:
         if (ino in self.deferred_pages) != is_deferred:
             self._append(_DEFERRED_PAGES, 0, ino, int(is_deferred))
 
+    def on_inherited_append(self, ino: int, request_id: int) -> None:
+        """Record an append in a staging file, which may be gone if the kernel resends it to yet another process."""
+        self._append(_INHERITED_APPEND, 0, ino, request_id)
+
     def _append(self, kind: int, handle: int, ino: int, value: int) -> None:
         """Append a record to the log and apply it to the in-memory state."""
         try:
@@ -171,9 +180,12 @@ class HandleTable:
             self.deferred_pages.discard(ino)
             if value:
                 self.deferred_pages.add(ino)
+        elif kind == _INHERITED_APPEND:
+            self.inherited_appends[ino] = value
         if not handles:
             del self.by_inode[ino]
             self.ever_locked.discard(ino)
+            self.inherited_appends.pop(ino, None)
             self.deferred_pages.discard(ino)
 
     def _forget_error(self, handle: int) -> None:
@@ -194,6 +206,7 @@ class HandleTable:
         records += [(_INODE_ERROR, 0, ino, error_number) for ino, error_number in self.inode_errors.items()]
         records += [(_EVER_LOCKED, 0, ino, 0) for ino in self.ever_locked]
         records += [(_DEFERRED_PAGES, 0, ino, 1) for ino in self.deferred_pages]
+        records += [(_INHERITED_APPEND, 0, ino, request_id) for ino, request_id in self.inherited_appends.items()]
         fresh = self._path.with_suffix(".new")
         fresh.write_bytes(b"".join(_RECORD.pack(*record) for record in records))
         file = os.open(fresh, os.O_RDWR | os.O_CLOEXEC)

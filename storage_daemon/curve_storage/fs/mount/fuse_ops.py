@@ -346,7 +346,7 @@ class FilesystemOperations(Operations):
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
         # Unlike other writes, an append that the previous process has staged must not be made a second time.
-        if request.resent and request.fuse_request_id in self._files.inherited_appends:
+        if request.resent and request.fuse_request_id == self._files.handles.inherited_appends.get(inode):
             return len(data)
         # Adding O_DIRECT commits a resent write before it is answered. Otherwise this could happen:
         # 1. The previous process stores the write on the node's disk, and dies before it answers.

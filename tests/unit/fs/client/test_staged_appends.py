@@ -65,7 +65,8 @@ async def test_appends_overwrite_nothing_after_the_delegation_was_revoked(world:
 
 
 @pytest.mark.parametrize("is_staged", [True, False], ids=["staged", "only its marker is staged"])
-async def test_resent_append_is_made_once(world: Any, is_staged: bool) -> None:
+@pytest.mark.parametrize("restarts", [1, 2])
+async def test_resent_append_is_made_once(world: Any, is_staged: bool, restarts: int) -> None:
     first = await appender(world, 1, b"a", b"b")
 
     async def append(mount: Any, *, resent: bool) -> None:
@@ -77,7 +78,8 @@ async def test_resent_append_is_made_once(world: Any, is_staged: bool) -> None:
         await append(first, resent=False)
     else:
         first.files.files[world.node].staging_files[-1].mark_append(1000)
-    successor = world.mount(1, generation=2)
-    await successor.flush()
+    for generation in range(2, 2 + restarts):
+        successor = world.mount(1, generation)
+        await successor.flush()
     await append(successor, resent=True)
     assert await world.mount(2).read() == b"abc"
