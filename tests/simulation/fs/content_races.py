@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import stat
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fuse.abi import Opcode
 from tests.simulation.fs.coherence import CONTENT_SUBJECTS, Content, KeptOpen, Unflushed, UnflushedSize, kernel_of
@@ -38,7 +40,7 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         for scenario in (
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
-            self._revoked_writes, self._revoked_mapping, self._revoked_but_unchanged,
+            self._revoked_writes, self._revoked_mapping, self._revoked_but_unchanged, self._failed_create,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -210,6 +212,16 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             await asyncio.sleep(3 * _REPORTED)
             self._require(await self._read_all(self.reader, subject), [2, 3], "late writes are missing")
             await kernel.sync(late)
+
+    async def _failed_create(self, subject: Content) -> None:
+        """A file is created and delegated, but its handle cannot be recorded. The mount then has no reason to poll."""
+        command = CreateInode(subject.directory, b"new", stat.S_IFREG, 0, 0, 0, 1, delegate_to=self.writer.mount)
+        self.writer.send(subject.directory, command)
+        await asyncio.sleep(_REPORTED)
+        began = self.world.scheduler.time
+        await self.reader.kernel.lookup(subject.directory, b"new")
+        if self.world.scheduler.time - began > LEASE_TTL:
+            self.world.fail("a mount does not return the delegation of a file that it does not have open")
 
     async def _resent_append(self, subject: Content) -> None:
         """The data process dies after it has staged an append, but before its reply."""

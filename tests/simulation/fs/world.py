@@ -19,6 +19,7 @@ from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
 from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.fs.protocol.model import Slice
+from curve_storage.fs.protocol.requests.codec import Command
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.session import FuseSession
 from curve_storage.proto import filesystems_pb2 as pb
@@ -139,6 +140,12 @@ class FileNode:
     def read_cache(self) -> ReadCache:
         """The metadata cache of the current data process."""
         return self._served._metadata.read_cache
+
+    def send(self, ino: int, command: Command) -> None:
+        """Make the data process send a command, as for a request that fails before it has used the reply."""
+        loop = self.process.loop
+        assert loop is not None
+        loop.call_soon(lambda: loop.create_task(self._served._metadata.execute(ino, command)))
 
     def boot(self) -> None:
         """Start the node with a new mount."""

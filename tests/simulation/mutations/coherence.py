@@ -124,7 +124,7 @@ def open_files_are_delegated(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A delegation is kept although a mount reports the file as open during the grant", FILES, _CONTENT)
 def grants_ignore_late_opens(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(service, "_reply", lambda request, holders, command, result: request.reply(b"", result))
+    patch.setattr(service, "_reply", lambda request, *others: request.reply(b"", others[-1]))
 
 
 @mutation("A delegated file is cached under a read lease", FILES, _CONTENT)
@@ -196,3 +196,8 @@ def late_mapped_pages_are_accepted(patch: pytest.MonkeyPatch) -> None:
 def resent_appends_are_repeated(patch: pytest.MonkeyPatch) -> None:
     original = StagingFile.mark_append
     patch.setattr(StagingFile, "mark_append", lambda self, request_id: original(self, 0))
+
+
+@mutation("Only a mount that polls for invalidations learns of a recall", FILES, _CONTENT)
+def renewals_deliver_no_recalls(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(service, "RenewSession", type("NoCommand", (), {}))

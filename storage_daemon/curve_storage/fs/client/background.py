@@ -125,6 +125,8 @@ class BackgroundTasks:
         )
         reply = await self._metadata.execute(partition_ino, renewal)
         self._stores.update(reply.stores)
+        for ino in reply.recalled:
+            self._filesystem.on_recalled(ino)
         if reply.overdue:
             await self._drop_staged_writes(partition)
             # The partition rejects this mount's writes until it declares that the old ones are gone.

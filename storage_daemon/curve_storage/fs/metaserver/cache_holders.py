@@ -292,6 +292,10 @@ class CacheHolders:
         self._recalls[session].add(ino)
         self._answer_poll(session)
 
+    def take_recalls(self, session: int) -> list[int]:
+        """Return the files whose delegations have been recalled from a mount that has not been told yet."""
+        return sorted(self._recalls.pop(session, ()))
+
     # ---- Polls
 
     def watch(self, session: int, query: WatchInvalidations, answer: PollCallback) -> None:
@@ -411,7 +415,7 @@ class CacheHolders:
         answer, timer, received, open_list, has_gap = self._polls.pop(session)
         timer.cancel()
         reply = InvalidationsReply(term=self._term, open_list=open_list, has_gap=has_gap)
-        reply.recalled = sorted(self._recalls.pop(session, ()))
+        reply.recalled = self.take_recalls(session)
         holder = self._holders.get(session)
         for invalidation in holder.invalidations.values() if holder is not None else ():
             if invalidation.number <= received:

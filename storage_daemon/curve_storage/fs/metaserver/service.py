@@ -48,7 +48,7 @@ from curve_storage.fs.protocol.requests.base import (
     RequestHeader,
     encode,
 )
-from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query
+from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query, decode_reply
 from curve_storage.fs.protocol.requests.delegations import AcquireDelegation, DelegationReply, RecallDelegation
 from curve_storage.fs.protocol.requests.invalidations import WatchInvalidations
 from curve_storage.fs.protocol.requests.leases import (
@@ -58,6 +58,7 @@ from curve_storage.fs.protocol.requests.leases import (
     WatchReply,
 )
 from curve_storage.fs.protocol.requests.locks import DelegateLocks, SetLock, WatchLocks
+from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth, WriteBudgetReply
 from curve_storage.fs.protocol.requests.traits import Sender
 from curve_storage.fs.protocol.requests.trash import ExpireTrash
@@ -80,11 +81,15 @@ def _mount_of(request: Request) -> int:
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
 
 
-def _reply(request: Request, holders: CacheHolders, command: Command, result: bytes) -> None:
+def _reply(request: Request, holders: CacheHolders, session: int, command: Command, result: bytes) -> None:
     """Send the reply to a command that has been applied, and that the other mounts have acknowledged."""
     # A mount that had only just opened the file has now reported it, in the poll that acknowledged the invalidation.
     if isinstance(command, AcquireDelegation) and holders.is_open_elsewhere(command.session, command.ino):
         result = encode(Reply(errno.EBUSY))
+    # A mount without open files does not poll. It can still have a delegation, if creating a file has failed halfway.
+    is_renewal = isinstance(command, RenewSession) and command.open_files_reported
+    if is_renewal and (recalled := holders.take_recalls(session)):
+        result = encode(msgspec.structs.replace(decode_reply(RenewSession(), result), recalled=recalled))
     request.reply(b"", result)
 
 
@@ -154,7 +159,8 @@ class MetaService:
                 return
             self.answered[header.filesystem, header.partition, "command"] += 1
             # The reply waits until the other mounts have dropped the changed inodes from their kernels' caches.
-            holders.on_applied(header, command, outcome, partial(_reply, request, holders, command, outcome.result))
+            send_reply = partial(_reply, request, holders, header.session, command, outcome.result)
+            holders.on_applied(header, command, outcome, send_reply)
 
         self._host.submit(
             header.group, state_machine.encode_header(bytes(request.meta), self._clock.wall()), payload, on_done

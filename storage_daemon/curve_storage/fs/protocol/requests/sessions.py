@@ -46,10 +46,12 @@ class RenewReply(Reply):
 
     `overdue` means that the mount has been out of contact for too long, so its staged writes will not be applied.
     `stores` is set if the partition's store table is newer than the session has acknowledged.
+    The leader adds `recalled`, the files whose delegations the mount must return, in case it is not polling for that.
     """
 
     overdue: bool = False
     stores: StoreTable | None = None
+    recalled: list[int] = []
 
 
 class SessionsReply(Reply):
