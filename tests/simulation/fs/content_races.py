@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from curve_storage.fs.protocol.requests.directories import CreateInode
+from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fuse.abi import Opcode
 from tests.simulation.fs.coherence import CONTENT_SUBJECTS, Content, KeptOpen, Unflushed, UnflushedSize, kernel_of
@@ -41,6 +42,7 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
             self._revoked_writes, self._revoked_mapping, self._revoked_but_unchanged, self._failed_create,
+            self._closed_reader,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -284,6 +286,18 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
                     self.reader.process.start()
                 await asyncio.sleep(2 * _REPORTED)
             await self._require_sent(subject, handle)
+
+    async def _closed_reader(self, subject: Content) -> None:
+        """The poll that reports a close renews the mount's holds, so the mount must go on answering invalidations."""
+        for tenths in range(2, 14, 2):
+            async with self._opened(self.reader, subject, os.O_RDONLY):
+                await asyncio.sleep(HOLD_SECONDS - 0.2)
+            await asyncio.sleep(tenths / 10)
+            began = self.world.scheduler.time
+            await self.writer.kernel.chgrp(subject.node, tenths)
+            if (seconds := self.world.scheduler.time - began) > HOLD_SECONDS / 3:
+                self.world.fail(f"a healthy mount that has closed a file delays its change for {seconds:.2f} s")
+            await asyncio.sleep(_REPORTED)
 
     async def _slow_drop(self, subject: Content) -> None:
         """A page stays locked for so long that the change returns before the pages have been dropped."""

@@ -2,9 +2,9 @@
 
 The leader of a partition delays its reply to a change until every mount that may have cached the inode has acknowledged
 an *invalidation*. A mount gets those through a long poll, which it keeps open only while its kernel may cache something
-from that partition: while a file is open there, and until HOLD_SECONDS after its last request. The leader numbers its
-invalidations, and each poll acknowledges those that have been received, except for the inodes that it lists as
-unfinished:
+from that partition: while a file is open there, and until HOLD_SECONDS after its last request or the last poll that
+named an inode. The leader numbers its invalidations, and each poll acknowledges those that have been received, except
+for the inodes that it lists as unfinished:
 
     Poll    number=0                    Reply    number=1, attributes=[7, 8]
     Poll    number=1, unfinished=[8]    The change of inode 7 can complete.
@@ -128,6 +128,9 @@ class InvalidationPoller:
         if open_inos or query.open_inos is not None:
             query.open_list = state.open_list
         reply = await self._metadata.query_partition(partition_ino, query)
+        # The leader has renewed all holds of this mount, and a change would wait for them to expire if nobody polled.
+        if query.open_list or query.open_inos is not None or late_inos or unfinished:
+            self.watch(partition_ino)
         state.open_list = reply.open_list
         state.open_inos = None if reply.has_gap else open_inos
         # Each leader restarts the numbering of invalidations.
