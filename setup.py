@@ -40,7 +40,7 @@ HOT = {
     " outbox output progress quorum reads replication slow_disk",
     "consensus.wal": "appender disk group_index reclamation record recovery relocation replay segment"
     " segment_pool segment_reader shared_log writer",
-    "fs.client": "admission delegation filesystem handle_bits handles kernel_view lock_delegations locks open_file"
+    "fs.client": "admission delegation filesystem handle_bits handles kernel_view local_locks locks open_file"
     " page_cache unlinked_files write_budget write_errors",
     "fs.client.data": "extents read_ahead reader sequences slice_ranges staging",
     "fs.client.meta": "client",

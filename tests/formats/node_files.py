@@ -16,8 +16,9 @@ from curve_csi.block import blank_check
 from curve_csi.block.trim_schedule import TrimSchedule
 from curve_operator.disk_setup import main as disk_setup
 from curve_storage.block.chunkserver.disk import pool_size
-from curve_storage.fs.client import lock_delegations
+from curve_storage.fs.client import local_locks
 from curve_storage.fs.client.cipher import FileCipher
+from curve_storage.fs.client.delegation import LocalLockTable
 from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.objectserver.volume_backend import footer
@@ -93,9 +94,9 @@ class DiskMarkers(Sample):
 
 
 class DataProcessState(Sample):
-    """What a data process leaves for the next one: open files, delegated locks and unanswered requests."""
+    """What a data process leaves for the next one: open files, local locks and unanswered requests."""
 
-    covers = ("fs.client.handles", "fs.client.lock_delegations", "volumehost.worker.saved_requests")
+    covers = ("fs.client.handles", "fs.client.local_locks", "volumehost.worker.saved_requests")
     _LOCK = FileLock(session=1, owner=2, start=3, last=4, exclusive=True, pid=5)
     _REQUEST = (48).to_bytes(4, "little") + bytes(range(44))
     _CIPHERS = {"plain": None, "encrypted": FileCipher(bytes(range(32)))}
@@ -109,9 +110,9 @@ class DataProcessState(Sample):
             table.record_error(10, errno.EIO)
             table.mark_reported(10, 1)
         with (directory / "locks").open("wb") as file:
-            delegation = lock_delegations._Delegation()
-            delegation.descriptor = file.fileno()
-            assert delegation.store([self._LOCK])
+            locks = LocalLockTable()
+            locks.descriptor = file.fileno()
+            assert local_locks._save(locks, [self._LOCK])
         for name, cipher in self._CIPHERS.items():
             (directory / name).mkdir()
             saved_requests.save(directory / name, [self._REQUEST], cipher)
@@ -121,7 +122,7 @@ class DataProcessState(Sample):
         with closing(HandleTable(directory / "handles")) as table:
             assert (table.by_inode, table.reported) == ({10: {1: {20}}}, {1})
             assert (table.errors, table.inode_errors) == ({1: errno.EIO}, {10: errno.EIO})
-        assert lock_delegations._read_inherited(directory / "locks", 10).held == [self._LOCK]
+        assert local_locks._read_inherited(directory / "locks", 10).held == [self._LOCK]
         for name, cipher in self._CIPHERS.items():
             assert saved_requests.take(directory / name, cipher) == [self._REQUEST]
         assert saved_requests.load_long_running(directory) == [30, 31]

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from curve_storage.fs.client.local_locks import MIN_REQUESTS
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
@@ -29,6 +30,10 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
 
     kinds = CONTENT_SUBJECTS
 
+    def configure(self) -> None:
+        super().configure()
+        self.world.local_lock_settings = {}
+
     async def _run_scenarios(self) -> None:
         run: Any = self._run
         await run("every kind of change", self._plain, *CONTENT_SUBJECTS)
@@ -42,7 +47,7 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
             self._revoked_writes, self._revoked_mapping, self._revoked_but_unchanged, self._failed_create,
-            self._closed_reader,
+            self._closed_reader, self._local_locks,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -214,6 +219,35 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             await asyncio.sleep(3 * _REPORTED)
             self._require(await self._read_all(self.reader, subject), [2, 3], "late writes are missing")
             await kernel.sync(late)
+
+    async def _local_locks(self, subject: Content) -> None:
+        """A recall returns the locks that were granted under the delegation, and a revocation leaves them in force."""
+        kernel = self.writer.kernel
+
+        async def is_granted(handle: Handle, span: range) -> bool:
+            with suppress(BlockingIOError):
+                await self.reader.kernel.lock(handle, fcntl.F_WRLCK, span)
+                return True
+            return False
+
+        for is_cut_off in (False, True):
+            async with self._opened(self.writer, subject, os.O_RDWR) as busy:
+                for _ in range(MIN_REQUESTS):
+                    await kernel.lock(busy, fcntl.F_WRLCK, range(9, 10))
+                    await kernel.lock(busy, fcntl.F_UNLCK, range(9, 10))
+                await asyncio.sleep(0.5)
+                reconnect = self._cut_off(self.writer)
+                await kernel.lock(busy, fcntl.F_WRLCK, range(1))
+                if not is_cut_off:
+                    reconnect()
+                async with self._opened(self.reader, subject, os.O_RDWR) as other:
+                    self._require(await is_granted(other, range(1)), False, "a local lock is granted again")
+                    if is_cut_off:
+                        reconnect()
+                        await asyncio.sleep(2 * _REPORTED)
+                    self._require(await is_granted(other, range(1, 2)), True, "a free lock is refused")
+                    await kernel.write(busy, 0, marked(1, PAGE))
+            await asyncio.sleep(_REPORTED)
 
     async def _failed_create(self, subject: Content) -> None:
         """A file is created and delegated, but its handle cannot be recorded. The mount then has no reason to poll."""

@@ -165,7 +165,7 @@ class SharedFile:
             call = hold.call
             others = [other for other in self.holds if other is not hold and other.meets(hold)]
             locked = [(other.call.begun, other.ended) for other in others]
-            locked += [(each.begun, each.done) for each in history.overdue_recalls if each.mount == call.mount]
+            locked += history.unknown_locks(call)
             if call.error == errno.EAGAIN and not any(start < call.done and call.begun < end for start, end in locked):
                 raise call.broken("a lock is refused that nobody has")
             for other in others if call.succeeded else ():

@@ -84,8 +84,8 @@ class FileHistory:
         """For each mount, the moment at which its last command took effect."""
         self.lost: dict[int, int] = {}
         """For each lost mount, the moment at which its node was lost."""
-        self.overdue_recalls: list[Call] = []
-        """The periods in which a mount had been waiting for another's lock delegation for about two seconds or more."""
+        self.local_locks: list[Call] = []
+        """The periods for which a mount had taken over the locks of a file. The argument is the inode."""
         self._moment = 0
 
     def now(self) -> int:
@@ -112,6 +112,16 @@ class FileHistory:
         if seconds is None:
             return [each for each in own if each.preceded_by + each.seconds >= LEASE]
         return [each for each in own if each.seconds >= seconds]
+
+    def unknown_locks(self, call: Call) -> list[tuple[int, float]]:
+        """Return the periods in which another mount's outage may have made the file of a call count as locked."""
+        return [
+            (silence.start, period.done)
+            for period in self.local_locks
+            if period.mount != call.mount and period.arguments == call.arguments[:1]
+            for silence in self.silent(period.mount)
+            if period.begun < silence.end and silence.start < period.done
+        ]
 
     def losses(self, call: Call) -> list[Silence]:
         """Return the outages in which the call's effect may have been lost, because no fsync came in between."""

@@ -75,7 +75,6 @@ class LockQueueWorkload(Workload):
         for number in range(1, len(lockers)):
             turns.append(asyncio.create_task(take_turn(number)))
             await asyncio.sleep(_SPACING)
-        # This outlasts a delegation, for whose return the first waiters may still be waiting.
         await asyncio.sleep(5.0)
         world.transfer_leadership()
         await asyncio.sleep(5.0)

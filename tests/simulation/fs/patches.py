@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import io
 import mmap
@@ -18,7 +17,7 @@ from typing import Any
 import pytest
 
 from curve_storage.consensus.api import CheckpointPolicy
-from curve_storage.fs.client import lock_delegations
+from curve_storage.fs.client import local_locks
 from curve_storage.fs.client.cache import cached_file, disk_cache
 from curve_storage.fs.client.data import slice_ranges
 from curve_storage.fs.client.meta import access_grant
@@ -47,7 +46,7 @@ from curve_storage.objectstore import direct_writer
 from curve_storage.system import headroom
 from curve_storage.units import BLOCK_SIZE
 from tests.simulation.fs import database
-from tests.simulation.fs.history import Call
+from tests.simulation.fs.history import NEVER
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedDirectWriter, RecordedRemoteStore
 from tests.simulation.fs.workers import patch_maintenance
@@ -178,32 +177,25 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["inodes leased in advance"] += len(reply.ahead)
         return on_lease_reply(self, context, reply, *more)
 
-    store_locks = lock_delegations._Delegation.store
+    save_locks = local_locks._save
 
-    def stored_locks(self: Any, held: Any) -> bool:
+    def saved_locks(table: Any, held: Any) -> bool:
         world.counts["delegated lock requests"] += 1
-        return store_locks(self, held)
+        return save_locks(table, held)
 
-    recall_locks = lock_delegations.LockDelegations._recall
+    take_locks = local_locks.LocalLocks._take_and_return
 
-    def recalled_locks(self: Any, ino: int) -> Any:
-        history = world.history
-        period = Call(self._metadata.session, "recall", (ino,), 0)
+    def taken_locks(self: Any, request: Any, table: Any) -> Any:
+        world.history.local_locks.append(world.history.begin(self._metadata.session, "local locks", request.ino))
+        return take_locks(self, request, table)
 
-        def become_overdue() -> None:
-            period.begun = history.now()
-            history.overdue_recalls.append(period)
+    remove_saved_locks = local_locks.LocalLocks._remove_file
 
-        async def recall() -> None:
-            try:
-                await recall_locks(self, ino)
-            finally:
-                timer.cancel()
-                period.done = history.now()
-
-        # The timer starts outside the task, which a pause of the process can delay.
-        timer = asyncio.get_running_loop().call_later(1.9, become_overdue)
-        return recall()
+    def removed_saved_locks(self: Any, ino: int) -> None:
+        for period in world.history.local_locks:
+            if (period.mount, period.arguments, period.done) == (self._metadata.session, (ino,), NEVER):
+                period.done = world.history.now()
+        remove_saved_locks(self, ino)
 
     def cpu_time_if_runnable(thread: int) -> float | None:
         return 0.0 if any(device.is_runnable(thread) for device in world.devices.values()) else None
@@ -240,9 +232,10 @@ def simulated_files(world: Any) -> Iterator[None]:
         lease_modules = acquisition, client, entry_fetching, lease, lease_policy, lease_table, tree_walks
         _override(patch, world.lease_settings, *lease_modules)
         _override(patch, world.read_lease_settings, read_cache, read_lease, read_policy, read_leases, read_requests)
-        _override(patch, world.delegation_settings, lock_delegations)
-        patch.setattr(lock_delegations._Delegation, "store", stored_locks)
-        patch.setattr(lock_delegations.LockDelegations, "_recall", recalled_locks)
+        _override(patch, world.local_lock_settings, local_locks)
+        patch.setattr(local_locks, "_save", saved_locks)
+        patch.setattr(local_locks.LocalLocks, "_take_and_return", taken_locks)
+        patch.setattr(local_locks.LocalLocks, "_remove_file", removed_saved_locks)
         patch.setattr(acquisition.LeaseAcquirer, "_on_reply", counted_lease_reply)
         patch.setattr(read_cache.ReadCache, "answer", answered)
         patch.setattr(read_cache.ReadCache, "_prefetch_listings", prefetched_listings)

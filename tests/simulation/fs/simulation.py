@@ -403,7 +403,7 @@ class FilesLife(ClusterRun):
         world.nodes[0].read_leases |= workload in (StaleReadLeaseWorkload, RereadingWorkload)
         if workload is RereadingWorkload:
             world.read_lease_settings |= {"RETRY_SECONDS": 0.1, "CONTENDED_MS": 300}
-        self._configure_delegations(random.Random(f"delegations {seed}"))
+        self._configure_local_locks(random.Random(f"delegations {seed}"))
         self.load.configure()
         world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
         if scarce:
@@ -434,11 +434,11 @@ class FilesLife(ClusterRun):
             node.read_leases = rng.random() < 0.8
         self.world.read_lease_settings["MISSES_BEFORE_LISTING"] = rng.choice((1, 3))
 
-    def _configure_delegations(self, rng: random.Random) -> None:
-        """Let the first lock request lead to a delegation in most runs, and make it last long enough to meet faults."""
-        self.world.delegation_settings = {
-            "MIN_REQUESTS_PER_SECOND": rng.choice((1, 1, 1, 16)),
-            "DELEGATION_SECONDS": rng.choice((0.1, 1.0, 3.0)),
+    def _configure_local_locks(self, rng: random.Random) -> None:
+        """Let a mount take over a file's locks after its first request in most runs."""
+        self.world.local_lock_settings = {
+            "MIN_REQUESTS": rng.choice((1, 1, 1, 16)),
+            "LOCAL_SECONDS": rng.choice((0.1, 1.0, 5.0)),
             "CONTENDED_SECONDS": rng.choice((0.1, 30.0)),
         }
 

@@ -60,8 +60,8 @@ class FilesWorld(World):
         """Overrides for write-behind constants, by name, because a run is too short to reach the real limits."""
         self.read_lease_settings: dict[str, float] = {}
         """Overrides for the constants of read leases, by name, because a run has too few files to get one otherwise."""
-        self.delegation_settings: dict[str, float] = {}
-        """Overrides for the constants of lock delegations, by name, because programs make few lock requests."""
+        self.local_lock_settings: dict[str, float] = {}
+        """Overrides for the constants of local locks, by name, because programs make few lock requests."""
         self.unasked_flushes = 0.0
         """The share of writes after which a database flushes spontaneously."""
         self.cipher: FileCipher | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -11,10 +12,11 @@ from curve_storage.aio import eager
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import eviction
 from curve_storage.fs.client import exclusive_access as mount_access
-from curve_storage.fs.client import lock_delegations
+from curve_storage.fs.client import local_locks
 from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data import staging
 from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.delegation import Delegation
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.locks import LockManager
 from curve_storage.fs.client.read_cache.lease import ReadLease
@@ -140,14 +142,19 @@ def dead_waiters_keep_their_turn(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lock_queues, "WAITER_TTL", 1e6)
 
 
-@mutation("A lock is granted although another mount has the file's delegation", FILES, "locks")
-def delegations_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "_check_not_delegated", lambda *_, **__: None)
+@mutation("A lock is granted although a silent mount may have it among its local locks", FILES, "content races")
+def local_locks_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(locks, "_possible_locks", lambda table: table.held)
+
+
+@mutation("A delegation is returned without the locks that were granted under it", FILES, "content races")
+def recalls_leave_local_locks(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Delegation, "return_locks", lambda self: asyncio.sleep(0))
 
 
 @mutation("A new data process forgets the locks that its predecessor granted under a delegation", FILES, "locks")
 def delegated_locks_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lock_delegations, "_read_inherited", lambda path, ino: ReturnLocks(ino))
+    patch.setattr(local_locks, "_read_inherited", lambda path, ino: ReturnLocks(ino))
 
 
 @mutation("A mount repeats a listing after it has changed the directory", FILES, "coherence")

@@ -39,7 +39,7 @@ WRITERS: dict[str, set[str]] = {
     "curve_storage/volumehost/machine_id.py": {"`machine.json`"},
     "curve_storage/volumehost/fs/mount_state.py": {"`state.json` of a mount"},
     "curve_storage/fs/client/data/staging.py": {"Staged write"},
-    "curve_storage/fs/client/lock_delegations.py": {"Delegated locks of a file"},
+    "curve_storage/fs/client/local_locks.py": {"Local locks of a file"},
     "curve_storage/fs/client/write_behind/journal.py": {"Journal of a mount"},
     "curve_storage/fs/admin/dump.py": {"Dump of a file system"},
     "curve_storage/fs/client/cache/cached_file.py": {

@@ -40,7 +40,7 @@ from curve_storage.fs.protocol.requests.base import META_READ, REQUEST_HEADER, R
 from curve_storage.fs.protocol.requests.codec import Command, Query, decode_command, decode_query, decode_reply
 from curve_storage.fs.protocol.requests.delegations import RecallDelegation
 from curve_storage.fs.protocol.requests.directories import CreateInode
-from curve_storage.fs.protocol.requests.locks import DelegateLocks, SetLock, WatchLocks
+from curve_storage.fs.protocol.requests.locks import SetLock, TakeLocks, WatchLocks
 from curve_storage.fs.protocol.requests.partitions import ExportPage, FormatPartition
 from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.requests.sessions import RenewSession
@@ -189,7 +189,7 @@ class World:
         self.lock_queues = LockQueues(SystemClock(), lambda ino: locks_in_force(Partition(self.engine, 1, 0), ino))
 
     def apply(self, head: RequestHeader, command: Command) -> bytes:
-        if isinstance(command, SetLock | DelegateLocks):
+        if isinstance(command, SetLock | TakeLocks):
             command = self.lock_queues.add_waiters(head.session, command)
         outcome = commands.execute(self.engine, head, self._wall, command)
         self.engine.write(outcome.changes, outcome.ranges)

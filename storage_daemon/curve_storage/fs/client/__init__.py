@@ -13,7 +13,7 @@ process continues. None of it is synced: a power failure loses what the applicat
 - `delegation`: whether the mount may stage its writes to a file.
 - `page_cache`, `kernel_view`: when the kernel must drop its cached pages.
 - `unlinked_files`: keeps files that are unlinked but open charged to their quota.
-- `lock_delegations`: grants the locks of a busy file without asking the metaservers.
+- `local_locks`: grants the locks of a busy file under its delegation, without asking the metaservers.
 - `lock_waiters`: keeps the places of blocking lock requests in the queues of the metaservers.
 - `exclusive_access`: the access to a directory that only one mount has at a time, for ReadWriteOnce.
 - `background`: session renewal and periodic flushes.

@@ -1,8 +1,10 @@
-"""The state of one file's write delegation in the mount that writes to it.
+"""The state of one file's delegation in the mount that uses it.
 
 A mount may *stage* writes, that is, acknowledge them while they are only on the node's disk, only while it has the
 file's delegation. No other mount can then read the file without recalling it. Without the delegation, each write is
 committed before it returns. See `fs.metadata.ops.delegations` for the metaserver's side.
+
+The holder may also grant the file's locks by itself (see `local_locks`). It returns them before the delegation.
 
 The newest known inode says whether the mount has the delegation. That inode would not show a revocation, so the mount
 relies on it only for LEASE_VALID_SECONDS after a command has confirmed it. Times are monotonic.
@@ -13,11 +15,35 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests.leases import LEASE_VALID_SECONDS
 
 PAUSE_SECONDS: Final = 0.25
 """Seconds after a recall or a refusal during which the mount does not ask again, so that others can use the file."""
 _NEVER: Final = float("-inf")
+
+
+class LocalLockTable:
+    """The locks of a file, from the request to take them over until they have been returned.
+
+    Attributes:
+        held: The locks. They may be used and changed only before `valid_until`.
+        descriptor: The file in which they are saved for the next data process, or -1.
+        changed: Wakes up the requests that wait for the reply to that request, or for the return.
+        ending: Set to return the locks early.
+    """
+
+    def __init__(self) -> None:
+        self.held: list[FileLock] = []
+        self.valid_until = _NEVER
+        self.descriptor = -1
+        self.changed = asyncio.Event()
+        self.ending = asyncio.Event()
+
+    def end(self) -> None:
+        """Stop granting locks, and start to return them."""
+        self.valid_until = _NEVER
+        self.ending.set()
 
 
 class Delegation:
@@ -31,6 +57,7 @@ class Delegation:
             be added until it has been answered.
         deferred_unlocks: The number of exclusive locks that were released without writing back the pages of mappings,
             since those were last written back. Such pages are delayed writes, like staged ones.
+        locks: The file's locks, or None if the metaserver manages them.
     """
 
     def __init__(self) -> None:
@@ -39,7 +66,14 @@ class Delegation:
         self.paused_until = _NEVER
         self.requesting = asyncio.Lock()
         self.deferred_unlocks = 0
+        self.locks: LocalLockTable | None = None
         self._valid_until = _NEVER
+
+    async def return_locks(self) -> None:
+        """Wait until the metaserver manages the file's locks again."""
+        while (table := self.locks) is not None:
+            table.end()
+            await table.changed.wait()
 
     def on_confirmed(self, requested_at: float) -> None:
         """Record that a command that was sent at this time has granted the delegation, or found it still held."""

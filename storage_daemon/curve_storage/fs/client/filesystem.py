@@ -85,7 +85,8 @@ class OpenFileGuard:
         file = self._file
         file.users -= 1
         file.changes_in_progress -= self._changes
-        if not (file.users or file.staging_files or file.ino in self._filesystem.handles.by_inode):
+        is_needed = file.users or file.staging_files or file.delegation.locks is not None
+        if not (is_needed or file.ino in self._filesystem.handles.by_inode):
             del self._filesystem.files[file.ino]
             self._filesystem.objects.downloads.cancel(file.ino)
 
@@ -123,10 +124,12 @@ class Filesystem:
         self.pages = PageCache(self.files, self.handles, metadata, self._tasks)
         self.unlinked = UnlinkedFiles(self.handles, metadata)
         self._write_errors = WriteErrors(self.handles, metadata)
+        self.is_read_only = False
+        """Whether the mount may not write, and so gets no delegations."""
         self.has_kernel = False
         """Whether `kernel` has been set."""
         self.delegated_lock_requests = 0
-        """The number of changes of locks that needed no metaserver. See `lock_delegations`."""
+        """The number of changes of locks that needed no metaserver. See `local_locks`."""
         self.recalled_delegations = 0
         """The number of times that another mount has made this one commit its writes to a file."""
         self.undelegated_writes = 0
@@ -558,7 +561,7 @@ class Filesystem:
                 self._written[ino] = replace(written, links=0)
         await self.unlinked.charge_if_open(unlinked)
 
-    # ---- Write delegations
+    # ---- Delegations
 
     def on_recalled(self, ino: int) -> None:
         """Start to commit everything that was written to a file, and to return its delegation to the metaserver."""
@@ -573,10 +576,21 @@ class Filesystem:
             self.recalled_delegations += 1
             try:
                 # Do this first, so that the pages are staged and not committed one by one.
-                await self._write_back_mappings(file)
+                if file.delegation.deferred_unlocks:
+                    await self._write_back_mappings(file)
                 await file.return_delegation(is_contended=True)
             finally:
                 file.delegation.is_recalled = False
+
+    async def return_unless_writable(self, ino: int) -> None:
+        """Return a delegation that was needed only for locks. That of a writable file is returned by `release`."""
+        with self.using(ino) as file:
+            # The inode shows whether an earlier data process had the delegation. The file may have been deleted.
+            with suppress(OSError, CurveError):
+                await file.content.get_inode()
+            async with file.releasing:
+                if not self._has_other_writer(ino, 0):
+                    await file.return_delegation(is_contended=False)
 
     def on_locked(self, ino: int, lock: FileLock) -> None:
         """Record that a lock on an open file has been acquired."""

@@ -47,8 +47,8 @@ class HandleTable:
         ever_locked: The open inodes on which a lock has been requested since they were opened. Their last close
             must be reported to the metaserver even if no owner is left. If the metaserver has revoked a lock of this
             mount, for example after its session expired, it refuses the mount's writes to the file until that report
-            shows that no application still believes it holds the lock. The report also ends a delegation of the
-            file's locks to this mount.
+            shows that no application still believes it holds the lock. The report also returns the file's local
+            locks.
         errors: The errno for each handle that was open when writes to its file were dropped.
         reported: The handles in `errors` whose fsync has returned the error.
         failed_write: The handles in `errors` for which a write has returned the error in this process.

@@ -6,10 +6,8 @@ sent: those *staged* on its disk, and those in the *journals*. After one is acqu
 A *database lock* (see `fs.protocol.database_locks`) also protects the database's other files, so their staged writes
 are sent before it is released.
 
-The metaserver keeps the locks, and queues the blocking requests that have to wait (see `lock_waiters`). For a busy
-file, it may briefly *delegate* the granting of locks to one mount. `LockDelegations` hides that from this module,
-except for the argument `wait`: if another mount has the delegation, a request with `wait` gives it a short time to
-return it. Without `wait`, the file counts as locked at once, which suits a caller that goes on to wait in the queue.
+The metaserver keeps the locks, and queues the blocking requests that have to wait (see `lock_waiters`). Under a file's
+delegation, the mount may grant them by itself instead. `LocalLocks` hides that from this module.
 
 A *handle* identifies an open file description. The *owner* of a lock is the kernel's ID for one of those or a process.
 A file's `releasing` mutex is held while a close gives up locks, so that a new request cannot overtake that.
@@ -20,17 +18,16 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.lock_delegations import LockDelegations
+from curve_storage.fs.client.local_locks import LocalLocks
 from curve_storage.fs.client.lock_waiters import LockWaiters
 from curve_storage.fs.protocol import database_locks
 from curve_storage.fs.protocol.model import INO_BITS, FileLock, Inode
-from curve_storage.fs.protocol.requests.attributes import GetInode
 from curve_storage.fs.protocol.requests.locks import DATABASE_IN_USE, WAITER_FIRST, WAITER_TTL, CloseLocks, SetLock
 
 T = TypeVar("T")
@@ -60,13 +57,10 @@ class LockManager:
     """Acquires and releases a mount's locks. Methods raise OSError or CurveError.
 
     Testing or acquiring a database lock that another mount has raises DATABASE_IN_USE, and never waits.
-
-    `is_current` returns whether an inode that was requested at a monotonic time still has all changes by other mounts.
     """
 
-    def __init__(self, filesystem: Filesystem, is_current: Callable[[float], bool]) -> None:
-        self._delegations = LockDelegations(filesystem)
-        self._is_current = is_current
+    def __init__(self, filesystem: Filesystem) -> None:
+        self._local_locks = LocalLocks(filesystem)
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
         self._handles = filesystem.handles
@@ -81,9 +75,9 @@ class LockManager:
             # Wait for a release in progress, because close(2) returns before its FUSE RELEASE request is handled.
             async with file.releasing:
                 pass
-        return await self._delegations.find_conflict(ino, requested)
+        return await self._local_locks.find_conflict(ino, requested)
 
-    async def acquire(self, ino: int, handle: int, lock: FileLock, wait: bool = True, waiter_id: int = 0) -> None:
+    async def acquire(self, ino: int, handle: int, lock: FileLock, waiter_id: int = 0) -> None:
         """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it, or WAITER_FIRST."""
         # Record the owner first, so that closing the file releases the lock even if this process crashes meanwhile.
         await self._record_owner(ino, handle, lock)
@@ -91,17 +85,20 @@ class LockManager:
             # A shared lock may replace an exclusive one, so flush as if releasing that.
             await self._flush(ino)
             await self._metadata.flush_journals(ino)
-        inode = await self._set_lock(SetLock(ino, lock, waiter=waiter_id), wait)
+        inode = await self._set_lock(SetLock(ino, lock, waiter=waiter_id))
         # Record the owner again, because a close in another thread may have removed the first record.
         await self._record_owner(ino, handle, lock)
         self._filesystem.on_locked(ino, lock)
         # The metaserver returns the current inode with the lock, which shows whether the cached pages are outdated.
         if inode is not None:
-            await self._refresh(inode)
+            await self._filesystem.refresh_after_lock(inode)
+            self._filesystem.kernel.invalidate_attributes(ino)
         else:
-            await self._refresh_after_delegated_grant(ino)
+            # Under the delegation, the known inode is current. The kernel may still have pages from before that.
+            with self._filesystem.using(ino) as file:
+                await self._filesystem.refresh_after_lock(file.content.inode)
 
-    async def _set_lock(self, command: SetLock, wait: bool) -> Inode | None:
+    async def _set_lock(self, command: SetLock) -> Inode | None:
         """Request a lock, and return the file's inode if a metaserver has sent it.
 
         If LMDB cannot get the exclusive database lock, it takes the shared one and trusts the lock file's content. That
@@ -114,29 +111,11 @@ class LockManager:
             if not lock.exclusive:
                 raise OSError(DATABASE_IN_USE, os.strerror(DATABASE_IN_USE))
         try:
-            return await self._delegations.execute(command, wait=wait)
+            return await self._local_locks.execute(command)
         except OSError as error:
             if error.errno == DATABASE_IN_USE and lock.exclusive and not database_locks.is_sqlite_lock(lock):
                 self._refused_owners.setdefault(command.ino, set()).add(lock.owner)
             raise
-
-    async def _refresh_after_delegated_grant(self, ino: int) -> None:
-        """Update the kernel's pages after this mount has granted a lock by itself, and so has received no inode.
-
-        No other mount can have had a lock meanwhile, but one may have written without it. The inode is therefore
-        fetched unless the last one is known to be current.
-        """
-        with self._filesystem.using(ino) as file:
-            if self._is_current(file.refreshed_at):
-                await self._filesystem.refresh_after_lock(file.content.inode)
-            else:
-                now = self._filesystem.clock.monotonic()
-                await self._refresh(await self._filesystem.query_inode(ino, GetInode(ino)))
-                file.refreshed_at = now
-
-    async def _refresh(self, inode: Inode) -> None:
-        await self._filesystem.refresh_after_lock(inode)
-        self._filesystem.kernel.invalidate_attributes(inode.ino)
 
     async def acquire_nonblocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Take a lock without blocking. Raises EAGAIN if another owner holds it.
@@ -169,7 +148,7 @@ class LockManager:
         waiter = self._waiters.add(ino, lock, started)
         try:
             while True:
-                await self._delegations.end_for_waiter(ino)
+                self._local_locks.end_for_waiter(ino)
                 await waiter.wait_for_turn()
                 if await self._attempt(ino, handle, lock, waiter.id):
                     return
@@ -186,7 +165,7 @@ class LockManager:
 
     async def _try_acquire(self, ino: int, handle: int, lock: FileLock, waiter_id: int) -> bool:
         with suppress(BlockingIOError):
-            await self.acquire(ino, handle, lock, wait=False, waiter_id=waiter_id)
+            await self.acquire(ino, handle, lock, waiter_id)
             return True
         # flock(2) drops the old lock when a conversion blocks. Otherwise two holders that both upgrade would deadlock.
         if lock.is_flock and not waiter_id:
@@ -201,7 +180,7 @@ class LockManager:
         if self._handles.has_locked(ino, lock.owner):
             await self._send_writes(ino, lock)
             self._filesystem.on_unlocked(ino, lock)
-            await self._delegations.execute(SetLock(ino, lock, release=True))
+            await self._local_locks.execute(SetLock(ino, lock, release=True))
 
     async def on_close(self, ino: int, owner: int) -> None:
         """Release a process's fcntl(2) locks on a file, because it has closed one of its descriptors."""
@@ -209,7 +188,7 @@ class LockManager:
             with self._filesystem.using(ino) as file:
                 async with file.releasing:
                     await self._send_writes(ino, None)
-                    await self._delegations.execute(CloseLocks(ino, [owner], last=False))
+                    await self._local_locks.execute(CloseLocks(ino, [owner], last=False))
                     self._handles.on_unlock(ino, owner)
 
     async def on_release(self, ino: int, handle: int) -> None:
@@ -227,14 +206,14 @@ class LockManager:
         owners_by_handle = self._handles.by_inode[ino]
         owners = list(owners_by_handle[handle])
         last = len(owners_by_handle) == 1
-        # The last close is reported even without owners. It ends a delegation, and lets the mount write to the file
+        # The last close is reported even without owners. It returns local locks, and lets the mount write to the file
         # again if it lost a lock to another mount while its session had expired.
         if owners or last:
-            await self._delegations.execute(CloseLocks(ino, owners, last))
+            await self._local_locks.execute(CloseLocks(ino, owners, last))
 
     def on_closed(self, ino: int) -> None:
         """Record that the last handle of a file has been released."""
-        self._delegations.on_closed(ino)
+        self._local_locks.on_closed(ino)
         self._refused_owners.pop(ino, None)
 
     async def _send_writes(self, ino: int, released: FileLock | None) -> None:

@@ -22,7 +22,7 @@ A staging file has three measures. For example, after the same 4 KiB of the file
 Each staged write has a checksum, which is *verified* when the data is read for a commit. The application's reads are
 *unverified*, because they may want only a part of a write. So is the copy to the disk cache that follows a commit.
 
-Writes are staged only while the mount has the file's write *delegation* (see `delegation`). If that is revoked and
+Writes are staged only while the mount has the file's *delegation* (see `delegation`). If that is revoked and
 another mount changes the file, their flush fails. Staged appends assume the file's present size, but are committed with
 `Append`. They thus overwrite nothing, and succeed even then.
 
@@ -117,11 +117,6 @@ class OpenFile:
         """Whether an append has been committed synchronously since the file was opened."""
         self.exclusive_owners: set[tuple[int, bool]] = set()
         """The lock owners that may hold an exclusive lock, each with whether that is a flock(2) lock."""
-        self.refreshed_at = float("-inf")
-        """The monotonic time at which the inode was last fetched because this mount granted a file lock by itself.
-
-        Such a grant has no reply from the metaserver that would show whether the kernel's pages are outdated.
-        """
         self.flushing = asyncio.Lock()
         self.releasing = asyncio.Lock()
         self._directory = directory
@@ -160,7 +155,7 @@ class OpenFile:
 
     @property
     def is_delegated(self) -> bool:
-        """Whether the newest known inode says that this mount has the write delegation."""
+        """Whether the newest known inode says that this mount has the delegation."""
         inode = self.content.inode
         return inode is not None and inode.delegated_to == self._metadata.session
 
@@ -170,7 +165,7 @@ class OpenFile:
         return self.is_delegated and self.delegation.is_valid(self._metadata.clock.monotonic())
 
     async def acquire_delegation(self) -> bool:
-        """Acquire or confirm the write delegation unless another mount uses the file, and return `may_stage`."""
+        """Acquire or confirm the delegation unless another mount uses the file, and return `may_stage`."""
         if self.may_stage:
             return True
         now = self._metadata.clock.monotonic
@@ -197,7 +192,7 @@ class OpenFile:
             self.delegation.paused_until = self._metadata.clock.monotonic() + PAUSE_SECONDS
 
     async def return_delegation(self, *, is_contended: bool) -> Exception | None:
-        """Commit the staged writes and return the write delegation. Further writes are synchronous meanwhile.
+        """Send the local locks and the staged writes, and return the delegation. Writes are synchronous meanwhile.
 
         Returns the error of a failed flush, which has also been recorded for fsync and close to report.
 
@@ -209,6 +204,7 @@ class OpenFile:
         failure: Exception | None = None
         self.delegation.returns_in_progress += 1
         try:
+            await self.delegation.return_locks()
             was_delegated = self.is_delegated
             try:
                 await self.flush()
@@ -228,7 +224,7 @@ class OpenFile:
 
     def _returned_by(self, staging_file: StagingFile) -> int:
         """Return `Write.returned_by` for the last command of a staging file."""
-        is_last = staging_file is self.staging_files[-1]
+        is_last = staging_file is self.staging_files[-1] and self.delegation.locks is None
         return self._metadata.session if is_last and self.delegation.returns_in_progress else 0
 
     def growth(self, offset: int = 0, length: int = 0) -> int:

@@ -57,7 +57,7 @@ from curve_storage.fs.protocol.requests.leases import (
     ReleaseLeases,
     ReplayJournal,
 )
-from curve_storage.fs.protocol.requests.locks import CloseLocks, DelegateLocks, RecallLocks, ReturnLocks, SetLock
+from curve_storage.fs.protocol.requests.locks import CloseLocks, ReturnLocks, SetLock, TakeLocks
 from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition, ImportPage, SetKeyRecord
 from curve_storage.fs.protocol.requests.privileged import AdminCommand, MaintenanceCommand, SnapshotCommand
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory, SetQuota, UsageReply
@@ -252,12 +252,10 @@ def _run_mount_command(
             return locks.set_lock(partition, command, session_id)
         case CloseLocks():
             return locks.close_locks(partition, command, session_id)
-        case DelegateLocks():
-            return locks.delegate(partition, command, session_id)
+        case TakeLocks():
+            return locks.take_locks(partition, command, session_id)
         case ReturnLocks():
-            return locks.end_delegation(partition, command, session_id)
-        case RecallLocks():
-            return locks.recall(partition, command.ino, session_id)
+            return locks.return_locks(partition, command, session_id)
         case RequestSpace():
             return store_shortage.request_space(partition, session_id, command)
         case RefuseGrowth():

@@ -19,7 +19,7 @@ lists A as unfinished. That acknowledges only 8, and the commands behind 7 and 9
 
 The pages of a file have no timeout. A mount therefore also reports the files that it has open, and holds them for as
 long as it keeps polling. If there is a *gap* in which it may have missed a change, the next reply says so, and the
-mount checks all of these files. The reply to a poll also delivers the recalls of write delegations.
+mount checks all of these files. The reply to a poll also delivers the recalls of delegations.
 
 Nothing is replicated. For its first HOLD_SECONDS, a new leader assumes that the mounts hold everything. That covers all
 replies of its predecessor, because a mount counts their lifetime from before it sent the request.
@@ -277,7 +277,7 @@ class CacheHolders:
         else:
             countdown.count_down()
 
-    # ---- Write delegations
+    # ---- Delegations
 
     def is_open_elsewhere(self, session: int, ino: int) -> bool:
         """Return whether a mount other than `session` has reported a file as open."""

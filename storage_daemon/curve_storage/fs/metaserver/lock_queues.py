@@ -37,12 +37,11 @@ from curve_storage.fs.protocol.requests.locks import (
     MAX_WAITERS_AHEAD,
     WAITER_TTL,
     CloseLocks,
-    DelegateLocks,
     LockTurnsReply,
     LockWaiter,
-    RecallLocks,
     ReturnLocks,
     SetLock,
+    TakeLocks,
     WatchLocks,
 )
 
@@ -80,11 +79,10 @@ class LockQueues:
     """The lock waiters of one partition, during one Raft term.
 
     Args:
-        read_locks: Returns the locks on a file that are in force, or None if they are delegated. Methods propagate its
-            errors.
+        read_locks: Returns the locks on a file that are in force. Methods propagate its errors.
     """
 
-    def __init__(self, clock: Clock, read_locks: Callable[[int], list[FileLock] | None]) -> None:
+    def __init__(self, clock: Clock, read_locks: Callable[[int], list[FileLock]]) -> None:
         self._now = clock.monotonic
         self._read_locks = read_locks
         self._queues: dict[int, list[_Entry]] = {}
@@ -96,7 +94,7 @@ class LockQueues:
 
     # ---- Commands
 
-    def add_waiters(self, session: int, command: SetLock | DelegateLocks) -> SetLock | DelegateLocks:
+    def add_waiters(self, session: int, command: SetLock | TakeLocks) -> SetLock | TakeLocks:
         """Return a command with the waiters that it must not overtake.
 
         The state machine makes the decision, because commands that are still in flight may change the locks.
@@ -104,7 +102,7 @@ class LockQueues:
         queue = self._queues.get(command.ino)
         if queue is None:
             return command
-        if isinstance(command, DelegateLocks):
+        if isinstance(command, TakeLocks):
             return replace(command, has_waiters=True)
         if command.release:
             return command
@@ -115,7 +113,7 @@ class LockQueues:
 
     def on_applied(self, command: Command) -> None:
         """Wake the waiters whose turn has come because of a command."""
-        if isinstance(command, SetLock | CloseLocks | ReturnLocks | RecallLocks) and command.ino in self._queues:
+        if isinstance(command, SetLock | CloseLocks | ReturnLocks) and command.ino in self._queues:
             self._wake(self._find_turns([command.ino]))
 
     # ---- Polls
@@ -164,9 +162,7 @@ class LockQueues:
         turns: list[_Entry] = []
         for ino in inos:
             if (queue := self._queues.get(ino)) is not None:
-                held = self._read_locks(ino)
-                # The locks of a delegated file are unknown here. A request for one ends the delegation.
-                turns += queue if held is None else _first_in_line(queue, held)
+                turns += _first_in_line(queue, self._read_locks(ino))
         return turns
 
     def _wake(self, turns: list[_Entry]) -> None:

@@ -57,7 +57,7 @@ from curve_storage.fs.protocol.requests.leases import (
     WatchLease,
     WatchReply,
 )
-from curve_storage.fs.protocol.requests.locks import DelegateLocks, SetLock, WatchLocks
+from curve_storage.fs.protocol.requests.locks import SetLock, TakeLocks, WatchLocks
 from curve_storage.fs.protocol.requests.sessions import RenewSession
 from curve_storage.fs.protocol.requests.space import GetSpace, GetWriteBudget, RefuseGrowth, WriteBudgetReply
 from curve_storage.fs.protocol.requests.traits import Sender
@@ -143,7 +143,7 @@ class MetaService:
         if isinstance(command, ExpireTrash):
             # All replicas must get the same result, so the leader writes the state of the disks into the command.
             payload = encode(ExpireTrash(disk_nearly_full=self._disks.is_nearly_full(header.group)))
-        if isinstance(command, SetLock | DelegateLocks):
+        if isinstance(command, SetLock | TakeLocks):
             payload = encode(self._machine(header.group).lock_queues(header).add_waiters(header.session, command))
 
         def on_done(outcome: Any, error: CurveError | None) -> None:

@@ -225,7 +225,7 @@ class MetadataStateMachine:
             self._lock_queues[key] = LockQueues(self._context.clock, partial(self._read_locks, head))
         return self._lock_queues[key]
 
-    def _read_locks(self, head: RequestHeader, ino: int) -> list[FileLock] | None:
+    def _read_locks(self, head: RequestHeader, ino: int) -> list[FileLock]:
         return self.inspect(head, lambda partition: locks.locks_in_force(partition, ino))
 
     def inspect(self, head: RequestHeader, read: Callable[[Partition], _T]) -> _T:

@@ -119,7 +119,7 @@ class FilesystemOperations(Operations):
         self.directories = DirectoryStatistics(filesystem)
         self._files = filesystem
         self._metadata = filesystem.metadata
-        self._locks = LockManager(filesystem, self._cache.is_current)
+        self._locks = LockManager(filesystem)
         self._replies = MetadataReplies(filesystem, self._cache, self._moved, self.directories)
         self.reader = DirectoryReader(filesystem, self._cache, self._listings, self._replies)
         self.xattrs = XattrOperations(filesystem, self._cache)

@@ -180,6 +180,7 @@ class FilesystemMount:
         stores = self._objects.stores
         cache = DiskCache(directory / retained.CACHE_DIRECTORY, limits, owner, lambda: stores.is_in_cluster)
         self._filesystem = filesystem = Filesystem(self._metadata, self._objects, directory, self._cluster.clock, cache)
+        filesystem.is_read_only = self._read_only
         filesystem.start(self._grant.run_renewals())
         self._background = BackgroundTasks(filesystem)
         self._remote.registration = self._background.registration

@@ -60,7 +60,7 @@ class MountSummary(msgspec.Struct, kw_only=True):
 
     Attributes:
         delegated_lock_requests: The number of changes of file locks that were made without the metaservers.
-        recalled_delegations: The number of times that another mount has recalled the write delegation of a file.
+        recalled_delegations: The number of times that another mount has recalled the delegation of a file.
         undelegated_writes: The number of writes that were committed at once, because another mount used the file.
         stores: The requests to each object store, by its ID.
         direct: The direct reads from each object store, by its ID.

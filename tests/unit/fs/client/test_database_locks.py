@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from curve_storage.fs.client import lock_delegations
+from curve_storage.fs.client import local_locks
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.directories import CreateInode, Rename
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, EvictSession
 from curve_storage.fuse import abi
 from tests.unit.fs.client.test_write_delegations import stored
@@ -132,12 +133,15 @@ async def test_other_files_are_committed_before_a_database_lock_is_released(worl
 async def test_silent_mount_keeps_a_database_until_it_is_fenced(
     world: Any, is_delegated: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_delegations, "DELEGATION_SECONDS", 600.0)
-    monkeypatch.setattr(lock_delegations, "MIN_REQUESTS_PER_SECOND", 1 if is_delegated else 16)
+    monkeypatch.setattr(local_locks, "LOCAL_SECONDS", 600.0)
+    monkeypatch.setattr(local_locks, "MIN_REQUESTS", 1 if is_delegated else 16)
     ino = await create_file(world, b"app.db-shm")
     silent = Process(world, world.mount(1), ino)
     other = Process(world, world.mount(2), ino)
     assert await silent.lock(fcntl.F_RDLCK, 123) and await silent.open_database(128)
+    await asyncio.sleep(1)
+    assert (silent.mount.files.files[ino].delegation.locks is not None) == is_delegated
+    del world.mounts[1]
     for _ in range(2):
         world.wait(int(3 * SESSION_TTL))
         assert not await other.lock(fcntl.F_WRLCK, 123)
@@ -169,8 +173,8 @@ async def test_silent_mount_keeps_its_exclusive_lock_on_an_sqlite_database_until
     world: Any, is_delegated: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With `locking_mode=EXCLUSIVE`, SQLite goes on writing to its `-wal` file, and never asks for a lock again."""
-    monkeypatch.setattr(lock_delegations, "DELEGATION_SECONDS", 600.0)
-    monkeypatch.setattr(lock_delegations, "MIN_REQUESTS_PER_SECOND", 1 if is_delegated else 16)
+    monkeypatch.setattr(local_locks, "LOCAL_SECONDS", 600.0)
+    monkeypatch.setattr(local_locks, "MIN_REQUESTS", 1 if is_delegated else 16)
     ino = await create_file(world, b"app.db")
     silent = Process(world, world.mount(1), ino)
     other = Process(world, world.mount(2), ino)
@@ -178,6 +182,10 @@ async def test_silent_mount_keeps_its_exclusive_lock_on_an_sqlite_database_until
     other.mount.requests.locks.on_database_refused = reported.append
     assert await silent.lock(fcntl.F_RDLCK, SHARED_FIRST, SHARED_LAST)
     assert await silent.lock(fcntl.F_WRLCK, PENDING, SHARED_LAST)
+    await asyncio.sleep(1)
+    assert (silent.mount.files.files[ino].delegation.locks is not None) == is_delegated
+    del world.mounts[1]
+    world.wait(int(LEASE_TTL) + 1)
     assert not await other.lock(fcntl.F_RDLCK, PENDING) and not reported
     for _ in range(2):
         world.wait(int(3 * SESSION_TTL))

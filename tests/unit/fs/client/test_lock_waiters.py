@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from curve_storage.errors import Fenced
-from curve_storage.fs.client import lock_delegations, lock_waiters, locks
+from curve_storage.fs.client import local_locks, lock_waiters, locks
 from curve_storage.fs.metaserver import lock_queues
 from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests.codec import Command
-from curve_storage.fs.protocol.requests.locks import DelegateLocks
+from curve_storage.fs.protocol.requests.delegations import AcquireDelegation
+from curve_storage.fs.protocol.requests.locks import TakeLocks
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 
 pytestmark = pytest.mark.virtual_time
@@ -174,13 +175,15 @@ async def test_wait_fails_when_its_mount_is_fenced(world: Any, mounts: list[Any]
         await asyncio.wait_for(wait, 2 * POLL_TIMEOUT)
 
 
-async def test_waiter_ends_the_delegation_of_its_own_mount(
+async def test_waiter_returns_the_local_locks_of_its_own_mount(
     world: Any, mounts: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lock_delegations, "DELEGATION_SECONDS", 600.0)
-    monkeypatch.setattr(lock_delegations, "MIN_REQUESTS_PER_SECOND", 1)
+    monkeypatch.setattr(local_locks, "LOCAL_SECONDS", 600.0)
+    monkeypatch.setattr(local_locks, "MIN_REQUESTS", 1)
     first = Process(world, mounts[0])
     await first.try_lock()
+    await asyncio.sleep(PROMPTLY)
+    assert mounts[0].files.files[world.node].delegation.locks is not None
     wait = await Process(world, mounts[0]).start_waiting()
     await first.unlock()
     again = await first.start_waiting()
@@ -188,9 +191,13 @@ async def test_waiter_ends_the_delegation_of_its_own_mount(
     again.cancel()
 
 
-async def test_file_with_waiters_is_not_delegated(world: Any, mounts: list[Any], holder: Process) -> None:
+async def test_locks_of_a_file_with_waiters_stay_at_the_metaserver(
+    world: Any, mounts: list[Any], holder: Process
+) -> None:
     wait = await Process(world, mounts[1]).start_waiting()
-    assert (await mounts[0].files.metadata.execute(world.node, DelegateLocks(world.node))).held is None
+    metadata = mounts[0].files.metadata
+    await metadata.execute(world.node, AcquireDelegation(world.node, metadata.session))
+    assert (await metadata.execute(world.node, TakeLocks(world.node))).held is None
     wait.cancel()
 
 

@@ -7,7 +7,7 @@ number of its partition. A *referral* is an entry of the root directory that lea
 
 A *query* only reads, and a *command* changes the metadata through Raft. Either can be blocked by a *lease*, with which
 a mount has exclusive or shared use of some inodes. The reply then has `leased` set and nothing has changed, so the
-client asks the holder to release the lease, and sends the request again. A file's *write delegation* blocks requests in
+client asks the holder to release the lease, and sends the request again. A file's *delegation* blocks requests in
 the same way.
 
 A mount with an exclusive lease changes the inodes locally, and appends the changes to a *journal* that it sends later
@@ -402,7 +402,7 @@ class RemoteMetadataClient(MetadataClient):
         reply = await self.query(ino, RecallDelegation(leased.ino, leased.session))
         if reply.still_held and (reply.is_abandoned or is_overdue):
             _log.warning(
-                "revoking a file's write delegation; the writes that its holder has not committed are not visible",
+                "revoking a file's delegation; the writes that its holder has not committed are not visible",
                 ino=leased.ino, holder=f"{leased.session:016x}", is_holder_in_contact=not reply.is_abandoned,
             )  # fmt: skip
             await self.execute(ino, RevokeDelegation(leased.ino, leased.session, force=is_overdue))

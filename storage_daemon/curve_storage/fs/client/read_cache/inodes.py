@@ -37,7 +37,7 @@ def is_leasable(inode: Inode) -> bool:
 
     The metaservers do not end read leases when the root directory or an unlinked inode changes. An inode under a
     *write lease* is changed locally by the mount that holds that lease, without asking them at all. So is a file
-    with a *write delegation*.
+    with a *delegation*.
     """
     return inode.links > 0 and not inode.lease and not inode.delegated_to and inode.ino != ROOT_INO
 

@@ -1,7 +1,7 @@
-"""Grant and end write delegations. A mount may delay its writes to a file only while it has the file's delegation.
+"""Grant and end delegations. Only the holder of a file's delegation may delay its writes or grant its locks.
 
 The inode names that mount in `delegated_to`. Any request of another mount that would return the inode is blocked. Its
-sender *recalls* the delegation, and repeats the request when the holder has committed its writes and returned it. A
+sender *recalls* the delegation, and repeats the request when the holder has sent both and returned it. A
 listing is not blocked, and its reader does not use the attributes of such entries.
 
 A grant changes the inode. Like any change, it therefore ends the read leases on the file, and returns only when other
@@ -38,11 +38,13 @@ from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 
 def check_reply(reply: Reply, session_id: int) -> None:
     """Raise LeaseConflictError if the reply to a mount has an inode that is delegated to another mount."""
-    if (
-        isinstance(reply, InodeReply)
-        and (inode := reply.inode) is not None
-        and inode.is_delegated_elsewhere(session_id)
-    ):
+    if isinstance(reply, InodeReply):
+        check_inode(reply.inode, session_id)
+
+
+def check_inode(inode: Inode | None, session_id: int) -> None:
+    """Raise LeaseConflictError if an inode is delegated to a mount other than `session_id`."""
+    if inode is not None and inode.is_delegated_elsewhere(session_id):
         raise LeaseConflictError(0, InodeLease(inode.delegated_to, inode.quota_dir), inode.ino, delegated=True)
 
 
@@ -60,7 +62,7 @@ def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
 
 
 def return_delegation(partition: Partition, request: ReturnDelegation) -> InodeReply:
-    """End a file's write delegation if the mount that sent the request holds it."""
+    """End a file's delegation if the mount that sent the request holds it."""
     inode = partition.inode(request.ino)
     if inode.delegated_to == request.session:
         inode.delegated_to = 0

@@ -4,9 +4,9 @@ Blocking requests are queued only in the leader's memory (see `fs.metaserver.loc
 session stays until another mount requests it. After that, the old holder cannot change the file until it has closed it,
 because its applications still believe that they hold the lock.
 
-The locks of a file that only one mount locks can be delegated to it for a short time (see
-`fs.client.lock_delegations`). The stored locks are then out of date, so other mounts wait until they are returned. If
-that mount's session expires first, it counts as having held a conflicting lock.
+The mount that has a file's delegation (see `delegations`) can take over its locks, which are then *local* (see
+`fs.client.local_locks`). The stored ones are out of date meanwhile, so another mount's request recalls the delegation.
+If that is revoked before the locks are returned, the mount counts as holding exclusive locks on the whole file.
 
 A *database lock* (see `fs.protocol.database_locks`) is granted to one mount at a time, even if it is shared. The locks
 on a database's lock file stay until their session has ended. Revoking them would not stop the old holder, which writes
@@ -26,52 +26,46 @@ import msgspec
 from msgspec.structs import replace
 
 from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.ops import delegations
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol import database_locks
-from curve_storage.fs.protocol.model import FileLock
+from curve_storage.fs.protocol.model import MAX_INT64, FileLock
 from curve_storage.fs.protocol.requests.base import InodeReply, Reply, encode
-from curve_storage.fs.protocol.requests.leases import RecallReply
 from curve_storage.fs.protocol.requests.locks import (
     DATABASE_IN_USE,
-    MAX_DELEGATED_LOCKS,
+    MAX_LOCAL_LOCKS,
     WAITER_FIRST,
     CloseLocks,
-    DelegateLocks,
-    DelegationReply,
     ListLocksReply,
     ReturnLocks,
-    ReturnReply,
     SetLock,
+    TakeLocks,
+    TakeLocksReply,
 )
-from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 
 MAX_LOCKS_PER_FILE: Final = 4096
 """The maximum number of locks on one file."""
-FREE_LOCKS: Final = MAX_DELEGATED_LOCKS
+FREE_LOCKS: Final = MAX_LOCAL_LOCKS
 """Each file may have this many locks even when its quota directory has reached MAX_EXTRA_LOCKS.
 
-Returning a delegation therefore cannot fail.
+Returning local locks therefore cannot fail.
 """
 MAX_EXTRA_LOCKS: Final = 65536
 """The maximum number of locks in one quota directory, not counting the first FREE_LOCKS of each file."""
-_MAX_RECALL_MS: Final = int(2 * SESSION_TTL * 1000)
-"""Milliseconds after its recall at which a delegation is revoked even from a mount that is responsive."""
 
 
 class LockTable(msgspec.Struct, array_like=True):
     """The locks that are held on one file, and the sessions whose locks on it were revoked after they expired.
 
     Attributes:
-        delegate: The session to which the locks are delegated, or 0.
-        recalled_at: When another mount first asked for the end of that delegation, on the partition's clock.
-        is_sqlite_delegation: Whether the delegate uses SQLite locks, and so may have an exclusive one.
+        taken_by: The session that has taken over the locks, or 0. No other session has any then.
+        is_sqlite: Whether that session uses SQLite locks, and so may have an exclusive one.
     """
 
     held: list[FileLock] = []
     revoked_sessions: list[int] = []
-    delegate: int = 0
-    recalled_at: int | None = None
-    is_sqlite_delegation: bool = False
+    taken_by: int = 0
+    is_sqlite: bool = False
 
 
 _decode: Final = msgspec.msgpack.Decoder(LockTable).decode
@@ -93,7 +87,7 @@ def _store(partition: Partition, ino: int, locks: LockTable) -> None:
         if added_extra > 0 and quota_dir.extra_locks > MAX_EXTRA_LOCKS:
             fail(errno.ENOLCK)
         partition.store_quota_dir(quota_dir)
-    if locks.held or locks.revoked_sessions or locks.delegate:
+    if locks.held or locks.revoked_sessions or locks.taken_by:
         partition.put(keys.key(keys.LOCKS, ino), encode(locks))
     else:
         partition.delete(keys.key(keys.LOCKS, ino))
@@ -119,20 +113,24 @@ def first_conflict(held: list[FileLock], requested: FileLock) -> FileLock | None
     return next((lock for lock in held if conflicts(lock, requested)), None)
 
 
-def _check_not_delegated(locks: LockTable, session: int, *, releases: bool) -> None:
-    """Fail if a delegation makes a request impossible. Other mounts have no locks then, so they may release them.
-
-    EALREADY tells the calling mount that it has the delegation itself. EBUSY tells it to recall that of another mount.
-    """
-    if locks.delegate and locks.delegate == session:
+def _check_not_taken_by(locks: LockTable, session: int) -> None:
+    """Fail with EALREADY if the mount that has sent a request manages the file's locks by itself."""
+    if locks.taken_by and locks.taken_by == session:
         fail(errno.EALREADY)
-    if locks.delegate and not releases:
-        fail(errno.EBUSY)
+
+
+def _possible_locks(locks: LockTable) -> list[FileLock]:
+    """Return the locks of a file. Local ones are unknown here, so they count as locks of both kinds on all of it."""
+    if not locks.taken_by:
+        return locks.held
+    return [FileLock(locks.taken_by, 0, 0, MAX_INT64, True, is_flock) for is_flock in (False, True)]
 
 
 def _revoke(partition: Partition, locks: LockTable, revoked: set[int]) -> None:
     """Remove these sessions' locks from a table, and record the revocation for those that have not ended."""
     locks.held = [lock for lock in locks.held if lock.session not in revoked]
+    if locks.taken_by in revoked:
+        locks.taken_by = 0
     locks.revoked_sessions = [
         each for each in sorted({*locks.revoked_sessions, *revoked}) if not sessions.load(partition, each).ended
     ]
@@ -143,7 +141,7 @@ def _is_database_lock_file(partition: Partition, ino: int) -> bool:
 
 
 def _may_write_sqlite_database(locks: LockTable, session: int) -> bool:
-    if locks.delegate == session and locks.is_sqlite_delegation:
+    if locks.taken_by == session and locks.is_sqlite:
         return True
     return any(
         lock.session == session and lock.exclusive and database_locks.is_sqlite_lock(lock) for lock in locks.held
@@ -164,7 +162,7 @@ def _keeps_locks(partition: Partition, ino: int, session: int) -> bool:
 
 def _find_expired_sqlite_writer(partition: Partition, ino: int, locks: LockTable) -> int:
     """Return the session that keeps its SQLite locks on a file although it has expired, or 0."""
-    for session in sorted({locks.delegate, *(lock.session for lock in locks.held)}):
+    for session in sorted({locks.taken_by, *(lock.session for lock in locks.held)}):
         is_silent = _may_write_sqlite_database(locks, session) and not sessions.is_alive(partition, session)
         if is_silent and _keeps_locks(partition, ino, session):
             return session
@@ -174,12 +172,12 @@ def _find_expired_sqlite_writer(partition: Partition, ino: int, locks: LockTable
 def _find_database_holder(partition: Partition, ino: int, locks: LockTable) -> int:
     """Return the session that keeps other mounts from using a database until it closes that or is fenced, or 0.
 
-    For a lock file, this is the session with the database lock. A delegate may have that, and so counts too.
+    For a lock file, this is the session with the database lock, which may be among the local locks.
     """
     if not _is_database_lock_file(partition, ino):
         return _find_expired_sqlite_writer(partition, ino, locks)
     inode = partition.peek(ino)
-    holders = [locks.delegate, *(lock.session for lock in locks.held if database_locks.is_database_lock(inode, lock))]
+    holders = [locks.taken_by, *(lock.session for lock in locks.held if database_locks.is_database_lock(inode, lock))]
     return next((session for session in holders if session and _keeps_locks(partition, ino, session)), 0)
 
 
@@ -191,21 +189,20 @@ def _check_database_not_in_use(partition: Partition, ino: int, locks: LockTable,
         fail(DATABASE_IN_USE)
 
 
-def _in_force(partition: Partition, ino: int, locks: LockTable) -> list[FileLock]:
-    holders = {session for session in {lock.session for lock in locks.held} if _keeps_locks(partition, ino, session)}
-    return [lock for lock in locks.held if lock.session in holders]
+def _in_force(partition: Partition, ino: int, held: list[FileLock]) -> list[FileLock]:
+    holders = {session for session in {lock.session for lock in held} if _keeps_locks(partition, ino, session)}
+    return [lock for lock in held if lock.session in holders]
 
 
-def locks_in_force(partition: Partition, ino: int) -> list[FileLock] | None:
-    """Return the locks on a file that block other requests, or None if they are delegated and so unknown."""
-    locks = _load(partition, ino)
-    return None if locks.delegate else _in_force(partition, ino, locks)
+def locks_in_force(partition: Partition, ino: int) -> list[FileLock]:
+    """Return the locks on a file that block other requests."""
+    return _in_force(partition, ino, _possible_locks(_load(partition, ino)))
 
 
 def _check_no_waiter_is_first(partition: Partition, request: SetLock, locks: LockTable) -> None:
     """Fail with WAITER_FIRST if an earlier, conflicting request could be granted now."""
     if request.ahead:
-        held = _in_force(partition, request.ino, locks)
+        held = _in_force(partition, request.ino, locks.held)
         if any(first_conflict(held, waiter) is None for waiter in request.ahead):
             fail(WAITER_FIRST)
 
@@ -214,7 +211,7 @@ def list_locks(partition: Partition, ino: int) -> ListLocksReply:
     """Return the locks of a file that are in force."""
     locks = _load(partition, ino)
     return ListLocksReply(
-        locks=_in_force(partition, ino, locks),
+        locks=_in_force(partition, ino, locks.held),
         database_holder=_find_database_holder(partition, ino, locks),
     )
 
@@ -222,9 +219,11 @@ def list_locks(partition: Partition, ino: int) -> ListLocksReply:
 def find_conflict(partition: Partition, ino: int, requested: FileLock) -> FileLock | None:
     """Return a lock that is in force and conflicts with the requested one, or None."""
     locks = _load(partition, ino)
+    _check_not_taken_by(locks, requested.session)
+    if locks.taken_by:
+        delegations.check_inode(partition.peek(ino), requested.session)
     _check_database_not_in_use(partition, ino, locks, requested)
-    _check_not_delegated(locks, requested.session, releases=False)
-    conflicting = (lock for lock in locks.held if conflicts(lock, requested))
+    conflicting = (lock for lock in _possible_locks(locks) if conflicts(lock, requested))
     return next((lock for lock in conflicting if _keeps_locks(partition, ino, lock.session)), None)
 
 
@@ -245,14 +244,14 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
         fail(errno.EINVAL)
     locks = _load(partition, inode.ino)
     if request.release:
-        _check_not_delegated(locks, session, releases=True)
+        _check_not_taken_by(locks, session)
     else:
         check_not_revoked(partition, inode.ino, session)
         if find_conflict(partition, inode.ino, lock) is not None:
             fail(errno.EAGAIN)
         _check_no_waiter_is_first(partition, request, locks)
         # Any lock that still conflicts belongs to a session that has expired or ended.
-        _revoke(partition, locks, {other.session for other in locks.held if conflicts(other, lock)})
+        _revoke(partition, locks, {other.session for other in _possible_locks(locks) if conflicts(other, lock)})
     locks.held = remove_range(locks.held, lock) if request.release else add_lock(locks.held, lock)
     if len(locks.held) > MAX_LOCKS_PER_FILE:
         fail(errno.ENOLCK)
@@ -263,7 +262,7 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
 def close_locks(partition: Partition, request: CloseLocks, session: int) -> Reply:
     """Release the locks that the given owners hold on a file, or all of the mount's if it no longer has it open."""
     locks = _load(partition, request.ino)
-    _check_not_delegated(locks, session, releases=True)
+    _check_not_taken_by(locks, session)
     locks.held = [
         lock for lock in locks.held if lock.session != session or not (request.last or lock.owner in request.owners)
     ]
@@ -274,57 +273,34 @@ def close_locks(partition: Partition, request: CloseLocks, session: int) -> Repl
     return Reply()
 
 
-def delegate(partition: Partition, request: DelegateLocks, session: int) -> DelegationReply:
-    """Delegate the locks of a file to a mount and return them, unless another mount has any or they are too many."""
-    ino = partition.inode(request.ino).ino
-    locks = _load(partition, ino)
-    is_shared = request.has_waiters or any(lock.session != session for lock in locks.held)
-    if is_shared or locks.delegate or session in locks.revoked_sessions or len(locks.held) > MAX_DELEGATED_LOCKS:
-        return DelegationReply()
-    locks.delegate = session
-    locks.is_sqlite_delegation = request.is_sqlite
-    _store(partition, ino, locks)
-    return DelegationReply(held=locks.held)
+def take_locks(partition: Partition, request: TakeLocks, session: int) -> TakeLocksReply:
+    """Hand the locks of a file to the holder of its delegation, unless another mount has any or they are too many."""
+    inode = partition.inode(request.ino)
+    locks = _load(partition, inode.ino)
+    is_shared = request.has_waiters or locks.taken_by or any(lock.session != session for lock in locks.held)
+    is_entitled = inode.delegated_to == session and session not in locks.revoked_sessions
+    if is_shared or not is_entitled or len(locks.held) > MAX_LOCAL_LOCKS:
+        return TakeLocksReply()
+    locks.taken_by = session
+    locks.is_sqlite = request.is_sqlite
+    _store(partition, inode.ino, locks)
+    return TakeLocksReply(held=locks.held)
 
 
-def end_delegation(partition: Partition, request: ReturnLocks, session: int) -> ReturnReply:
-    """Take back the locks of a file from the mount to which they are delegated."""
+def return_locks(partition: Partition, request: ReturnLocks, session: int) -> Reply:
+    """Take back the locks of a file from the mount that has managed them, unless they have been revoked."""
     locks = _load(partition, request.ino)
-    if locks.delegate != session:
-        return ReturnReply()
+    if locks.taken_by != session:
+        return Reply()
+    locks.taken_by = 0
     # Without `held`, the mount has changed no lock, or (with `lost`) cannot tell which it has granted, because its
     # record of them is missing or unreadable. A revocation then keeps its applications from writing under such locks.
     if request.held is not None:
         locks.held = [replace(lock, session=session) for lock in request.held]
     if request.lost:
         _revoke(partition, locks, {session})
-    # The new table has no delegate and no pending recall.
-    _store(partition, request.ino, LockTable(locks.held, locks.revoked_sessions))
-    # A mount that learns that another one was waiting does not ask for the delegation again for a while.
-    return ReturnReply(recalled=locks.recalled_at is not None)
-
-
-def recall(partition: Partition, ino: int, session: int) -> RecallReply:
-    """Ask for the end of another mount's delegation, and revoke its locks if it has failed to return them.
-
-    Nothing is sent to the delegate, which returns every delegation after a short time by itself. The caller repeats
-    this command while the reply has `still_held`. It fails with DATABASE_IN_USE if only fencing can end the delegation
-    of SQLite locks.
-    """
-    locks = _load(partition, ino)
-    now = partition.state.clock
-    if locks.delegate in (0, session):
-        return RecallReply()
-    if _find_expired_sqlite_writer(partition, ino, locks):
-        fail(DATABASE_IN_USE)
-    if locks.recalled_at is None:
-        locks.recalled_at = now
-    is_overdue = now - locks.recalled_at > _MAX_RECALL_MS and not _needs_fencing(partition, ino, locks.delegate)
-    if is_overdue or not _keeps_locks(partition, ino, locks.delegate):
-        _revoke(partition, locks, {locks.delegate})
-        locks = LockTable(locks.held, locks.revoked_sessions)
-    _store(partition, ino, locks)
-    return RecallReply(still_held=bool(locks.delegate))
+    _store(partition, request.ino, locks)
+    return Reply()
 
 
 def remove_range(held: list[FileLock], removed: FileLock) -> list[FileLock]:

@@ -42,7 +42,7 @@ Command = (
     AdminCommand | MaintenanceCommand | attributes.SetAttributes | attributes.SetXattr | directories.CreateInode
     | directories.Link | directories.Remove | directories.Rename | gc.OpenUnlinked | gc.CloseUnlinked
     | leases.AcquireLease | leases.ReplayJournal | leases.InvalidateInodes | leases.ReleaseLeases | locks.SetLock
-    | locks.CloseLocks | locks.DelegateLocks | locks.ReturnLocks | locks.RecallLocks
+    | locks.CloseLocks | locks.TakeLocks | locks.ReturnLocks
     | read_leases.AcquireReadLease | read_leases.ReleaseReadLease | reservations.ReserveQuota
     | reservations.RecallReservations | sessions.RenewSession | sessions.EndSession | slices.Write | slices.Append
     | slices.Allocate | slices.SetWriteError | space.RequestSpace | space.RefuseGrowth

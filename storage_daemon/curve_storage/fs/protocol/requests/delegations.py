@@ -1,4 +1,4 @@
-"""Requests about write delegations, under which a mount may delay its writes to a file.
+"""Requests about delegations, under which a mount may delay its writes to a file.
 
 See `fs.metadata.ops.delegations` for the rules, and `traits` for how mounts and metaservers treat each request.
 """

@@ -79,7 +79,7 @@ class CreateInode(BaseCommand[InodeReply], tag=6):
         or_open: Return an existing regular file instead of EEXIST, if the caller is root, or owns the file and may read
             and write it. Other cases need the kernel's permission check.
         ino: In a journal, the inode number that the mount has assigned.
-        delegate_to: The sender's session ID if it wants the write delegation of the new file, otherwise 0.
+        delegate_to: The sender's session ID if it wants the delegation of the new file, otherwise 0.
     """
 
     parent: Number

@@ -27,7 +27,7 @@ class InvalidationsReply(Reply):
         term, number: What the mount sends in its next poll to acknowledge this reply. `number` is 0 if it is empty.
         open_list: The number that the leader has given to the mount's list of open files, or 0 if it has no such list.
         has_gap: Whether the mount may have missed a change of an open file since its previous poll.
-        recalled: The files whose write delegations other mounts are waiting for.
+        recalled: The files whose delegations other mounts are waiting for.
     """
 
     attributes: list[int] = []

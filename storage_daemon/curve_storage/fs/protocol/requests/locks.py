@@ -1,9 +1,9 @@
 """Requests for advisory flock(2) and fcntl(2) locks.
 
-Under a *delegation*, the only mount that locks a file grants those locks itself, without asking the metaserver. In the
-`traits`, `under_lease` says what a mount with a write lease on the file does: send its journal and give up the lease
-before the command (RELEASE_FIRST), or send the command at once (KEEP_LEASE). `when_full` refers to a metaserver's disk.
-`attributes` explains the other traits.
+A mount that has a file's delegation can take over its locks, which are then *local*: it grants them without asking the
+metaserver. In the `traits`, `under_lease` says what a mount with a write lease on the file does: send its journal and
+give up the lease before the command (RELEASE_FIRST), or send the command at once (KEEP_LEASE). `when_full` refers to a
+metaserver's disk. `attributes` explains the other traits.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from msgspec import Meta, Struct
 
 from curve_storage.fs.protocol.model import FileLock, Number
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply, Reply
-from curve_storage.fs.protocol.requests.leases import RecallReply
 from curve_storage.fs.protocol.requests.traits import (
     Changes,
     CommandTraits,
@@ -25,8 +24,8 @@ from curve_storage.fs.protocol.requests.traits import (
     WhenFull,
 )
 
-MAX_DELEGATED_LOCKS: Final = 16
-"""The most locks that a file may have under a delegation."""
+MAX_LOCAL_LOCKS: Final = 16
+"""The most locks that a file may have while they are local."""
 DATABASE_IN_USE: Final = errno.ETXTBSY
 """The errno with which `SetLock` and `GetLock` refuse a database lock that another mount has. See `database_locks`."""
 WAITER_FIRST: Final = errno.EINPROGRESS
@@ -71,23 +70,16 @@ class ListLocksReply(Reply):
     database_holder: int = 0
 
 
-class DelegationReply(Reply):
-    """The reply to `DelegateLocks`: the file's locks, or None if they cannot be delegated."""
+class TakeLocksReply(Reply):
+    """The reply to `TakeLocks`: the file's locks, or None if the mount may not take them over."""
 
     held: list[FileLock] | None = None
-
-
-class ReturnReply(Reply):
-    """The reply to `ReturnLocks`: whether another mount has been waiting for the delegation."""
-
-    recalled: bool = False
 
 
 class SetLock(BaseCommand[InodeReply], tag=15):
     """Acquire a lock, or unlock its range if `release` is set. Fails with EAGAIN if another owner holds it.
 
-    Like `CloseLocks` and `GetLock`, it fails with EALREADY if the file's locks are delegated to the calling mount. If
-    another mount has them, acquiring a lock and `GetLock` fail with EBUSY.
+    Like `CloseLocks` and `GetLock`, it fails with EALREADY if the calling mount has taken over the file's locks.
 
     Attributes:
         waiter: The ID of the `LockWaiter` whose turn it is, or 0 for a new request.
@@ -126,11 +118,11 @@ class CloseLocks(BaseCommand[Reply], tag=16):
     )
 
 
-class DelegateLocks(BaseCommand[DelegationReply], tag=55):
-    """Let the mount manage a file's locks by itself until `ReturnLocks`, provided that no other mount has any.
+class TakeLocks(BaseCommand[TakeLocksReply], tag=55):
+    """Let the holder of a file's delegation manage its locks until `ReturnLocks`, unless another mount has any.
 
-    The leader sets `has_waiters`, and so refuses the delegation, while requests for the file's locks are queued.
-    `is_sqlite` says that the mount has taken SQLite locks on the file (see `database_locks`).
+    The leader sets `has_waiters`, and so refuses the command, while requests for the file's locks are queued.
+    `is_sqlite` says that the mount has used SQLite locks on the file (see `database_locks`).
     """
 
     ino: Number
@@ -146,29 +138,15 @@ class DelegateLocks(BaseCommand[DelegationReply], tag=55):
     )
 
 
-class ReturnLocks(BaseCommand[ReturnReply], tag=56):
-    """End the mount's delegation of a file's locks, if it has one.
+class ReturnLocks(BaseCommand[Reply], tag=56):
+    """Give the locks of a file back to the metaserver, if the mount has taken them over.
 
     `held` replaces the locks, unless it is None. `lost` means that the mount no longer knows them, so they are revoked.
     """
 
     ino: Number
-    held: Annotated[list[FileLock], Meta(max_length=MAX_DELEGATED_LOCKS)] | None = None
+    held: Annotated[list[FileLock], Meta(max_length=MAX_LOCAL_LOCKS)] | None = None
     lost: bool = False
-
-    traits = CommandTraits(
-        sender=Sender.ANY_MOUNT,
-        changes=Changes.NOTHING,
-        under_lease=UnderLease.KEEP_LEASE,
-        when_full=WhenFull.RUN,
-        kernel_caches=False,
-    )
-
-
-class RecallLocks(BaseCommand[RecallReply], tag=57):
-    """Ask another mount to give up managing a file's locks locally, and revoke its locks if it is too late."""
-
-    ino: Number
 
     traits = CommandTraits(
         sender=Sender.ANY_MOUNT,

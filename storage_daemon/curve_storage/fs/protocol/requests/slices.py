@@ -60,7 +60,7 @@ class Write(BaseCommand[InodeReply], tag=12):
     """Add slices, whose objects have already been uploaded, to a file.
 
     `time` is the time of the last write. If `reserved` is set, the command uses the mount's quota reservation.
-    `returned_by` is the sender's session ID if the command also returns the file's write delegation, otherwise 0.
+    `returned_by` is the sender's session ID if the command also returns the file's delegation, otherwise 0.
 
     `delayed` means that the mount has already acknowledged the data under the delegation. If that has been revoked and
     another mount has changed the file since, the command fails with CHANGED_SINCE_REVOCATION.
