@@ -5,14 +5,10 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-import stat
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
 
-from curve_storage.fs.client.local_locks import MIN_REQUESTS
-from curve_storage.fs.protocol.requests.directories import CreateInode
-from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fuse.abi import Opcode
 from tests.simulation.fs.coherence import CONTENT_SUBJECTS, Content, KeptOpen, Unflushed, UnflushedSize, kernel_of
@@ -30,10 +26,6 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
 
     kinds = CONTENT_SUBJECTS
 
-    def configure(self) -> None:
-        super().configure()
-        self.world.local_lock_settings = {}
-
     async def _run_scenarios(self) -> None:
         run: Any = self._run
         await run("every kind of change", self._plain, *CONTENT_SUBJECTS)
@@ -46,8 +38,6 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         for scenario in (
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
-            self._revoked_writes, self._revoked_mapping, self._revoked_but_unchanged, self._failed_create,
-            self._closed_reader, self._local_locks,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -156,109 +146,6 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             reconnect()
         self._require(await self._read_all(self.reader, subject), [1, 2, 3], "late appends are misplaced")
 
-    async def _overwrite_while_cut_off(self, subject: Content, fault: str) -> None:
-        """Let the reader revoke the writer's delegation and sync a newer page, before the writer is back."""
-        reconnect = self._cut_off(self.writer)
-        if fault == "frozen":
-            self._freeze(self.writer, LEASE_TTL + 4 * MAX_DELAY)
-        elif fault == "dead":
-            self.world.kill(self.writer.process, power=False)
-        async with self._opened(self.reader, subject, os.O_RDWR) as handle:
-            await self.reader.kernel.lock(handle, fcntl.F_WRLCK, None, wait=True)
-            await self.reader.kernel.write(handle, 0, marked(2, PAGE))
-            await self.reader.kernel.sync(handle)
-        await asyncio.sleep(MAX_DELAY)
-        reconnect()
-        if fault == "dead":
-            self.writer.process.start()
-
-    async def _require_reported_loss(self, subject: Content, late: Handle) -> None:
-        with suppress(OSError):
-            await self.writer.kernel.sync(late)
-            self.world.fail("fsync succeeds for writes that are older than those of another mount")
-        for node in (self.reader, self.writer):
-            self._require(await self._read_all(node, subject), [2], "a late write has overwritten synced data")
-
-    async def _revoked_writes(self, subject: Content) -> None:
-        """The writer's next write asks for a new delegation, which must not cover the one that it had staged."""
-        kernel = self.writer.kernel
-        for fault in ("cut off", "frozen", "dead"):
-            async with self._opened(self.writer, subject, os.O_RDWR) as late:
-                await kernel.write(late, 0, marked(1, PAGE))
-                await self._overwrite_while_cut_off(subject, fault)
-                with suppress(OSError):
-                    await kernel.write(late, PAGE, marked(3, PAGE))
-                await self._require_reported_loss(subject, late)
-            await asyncio.sleep(_REPORTED)
-
-    async def _revoked_mapping(self, subject: Content) -> None:
-        """Both mounts change one page under a lock. The first has left the write-back to a recall that never came."""
-        kernel = kernel_of(self.writer)
-        async with self._opened(self.writer, subject, os.O_RDWR) as late:
-            await kernel.write(late, 0, marked(1, PAGE))
-            await kernel.lock(late, fcntl.F_WRLCK, None, wait=True)
-            kernel.store(late, 0, marked(3, PAGE))
-            await kernel.lock(late, fcntl.F_UNLCK, None)
-            await self._overwrite_while_cut_off(subject, "cut off")
-            await kernel.write_back(subject.node)
-            await asyncio.sleep(2 * _REPORTED)
-            await self._require_reported_loss(subject, late)
-
-    async def _revoked_but_unchanged(self, subject: Content) -> None:
-        """The other mount only reads, so a staged write and a mapped page arrive late, but are not lost."""
-        kernel = kernel_of(self.writer)
-        async with self._opened(self.writer, subject, os.O_RDWR) as late:
-            await kernel.write(late, 0, marked(1, PAGE))
-            await kernel.lock(late, fcntl.F_WRLCK, None, wait=True)
-            kernel.store(late, 0, marked(2, PAGE))
-            await kernel.lock(late, fcntl.F_UNLCK, None)
-            await kernel.write(late, PAGE, marked(3, PAGE))
-            reconnect = self._cut_off(self.writer)
-            self._require(await self._read_all(self.reader, subject), [1], "the writes were not delayed")
-            reconnect()
-            await asyncio.sleep(3 * _REPORTED)
-            self._require(await self._read_all(self.reader, subject), [2, 3], "late writes are missing")
-            await kernel.sync(late)
-
-    async def _local_locks(self, subject: Content) -> None:
-        """A recall returns the locks that were granted under the delegation, and a revocation leaves them in force."""
-        kernel = self.writer.kernel
-
-        async def is_granted(handle: Handle, span: range) -> bool:
-            with suppress(BlockingIOError):
-                await self.reader.kernel.lock(handle, fcntl.F_WRLCK, span)
-                return True
-            return False
-
-        for is_cut_off in (False, True):
-            async with self._opened(self.writer, subject, os.O_RDWR) as busy:
-                for _ in range(MIN_REQUESTS):
-                    await kernel.lock(busy, fcntl.F_WRLCK, range(9, 10))
-                    await kernel.lock(busy, fcntl.F_UNLCK, range(9, 10))
-                await asyncio.sleep(0.5)
-                reconnect = self._cut_off(self.writer)
-                await kernel.lock(busy, fcntl.F_WRLCK, range(1))
-                if not is_cut_off:
-                    reconnect()
-                async with self._opened(self.reader, subject, os.O_RDWR) as other:
-                    self._require(await is_granted(other, range(1)), False, "a local lock is granted again")
-                    if is_cut_off:
-                        reconnect()
-                        await asyncio.sleep(2 * _REPORTED)
-                    self._require(await is_granted(other, range(1, 2)), True, "a free lock is refused")
-                    await kernel.write(busy, 0, marked(1, PAGE))
-            await asyncio.sleep(_REPORTED)
-
-    async def _failed_create(self, subject: Content) -> None:
-        """A file is created and delegated, but its handle cannot be recorded. The mount then has no reason to poll."""
-        command = CreateInode(subject.directory, b"new", stat.S_IFREG, 0, 0, 0, 1, delegate_to=self.writer.mount)
-        self.writer.send(subject.directory, command)
-        await asyncio.sleep(_REPORTED)
-        began = self.world.scheduler.time
-        await self.reader.kernel.lookup(subject.directory, b"new")
-        if self.world.scheduler.time - began > LEASE_TTL:
-            self.world.fail("a mount does not return the delegation of a file that it does not have open")
-
     async def _resent_append(self, subject: Content) -> None:
         """The data process dies after it has staged an append, but before its reply."""
         kernel = self.writer.kernel
@@ -320,18 +207,6 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
                     self.reader.process.start()
                 await asyncio.sleep(2 * _REPORTED)
             await self._require_sent(subject, handle)
-
-    async def _closed_reader(self, subject: Content) -> None:
-        """The poll that reports a close renews the mount's holds, so the mount must go on answering invalidations."""
-        for tenths in range(2, 14, 2):
-            async with self._opened(self.reader, subject, os.O_RDONLY):
-                await asyncio.sleep(HOLD_SECONDS - 0.2)
-            await asyncio.sleep(tenths / 10)
-            began = self.world.scheduler.time
-            await self.writer.kernel.chgrp(subject.node, tenths)
-            if (seconds := self.world.scheduler.time - began) > HOLD_SECONDS / 3:
-                self.world.fail(f"a healthy mount that has closed a file delays its change for {seconds:.2f} s")
-            await asyncio.sleep(_REPORTED)
 
     async def _slow_drop(self, subject: Content) -> None:
         """A page stays locked for so long that the change returns before the pages have been dropped."""

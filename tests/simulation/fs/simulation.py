@@ -34,6 +34,7 @@ from tests.simulation.fs.coherence import CoherenceWorkload, ContentWorkload
 from tests.simulation.fs.coherence_races import CoherenceRaceWorkload
 from tests.simulation.fs.content_races import ContentRaceWorkload
 from tests.simulation.fs.databases import DatabaseWorkload
+from tests.simulation.fs.delegation_races import DelegationRaceWorkload
 from tests.simulation.fs.exclusive_access import ExclusiveAccessWorkload
 from tests.simulation.fs.hostile import HostileClient
 from tests.simulation.fs.kernel import Kernel
@@ -78,6 +79,7 @@ _WORKLOADS = {
     "exclusive access": ExclusiveAccessWorkload,
     "contents": ContentWorkload,
     "content races": ContentRaceWorkload,
+    "delegation races": DelegationRaceWorkload,
     "quotas": QuotaWorkload,
     "read leases": RereadingWorkload,
     "recalled lease": RecalledLeaseWorkload,
@@ -582,7 +584,8 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "stores": stores are added and drained, and unchanged files move to a cold store.
     - "tree walks": the mounts also change and remove whole trees, and so lease inodes in advance.
     - "recalled lease", "stale lease", "stale read lease", "maintenance races", "coherence races", "exclusive access":
-      the scenario in the module of that name runs first. So does that of "content races".
+      the scenario in the module of that name runs first. So do those of "content races" and
+      "delegation races".
 
     With every fourth seed above FIXED_SEEDS, the file system is encrypted and its master key is rotated.
 

@@ -28,6 +28,7 @@ from tests.simulation.mutations.registry import FILES, mutation
 
 _RACES = "coherence races"
 _CONTENT = "content races"
+_DELEGATIONS = "delegation races"
 
 
 def _alter_outcomes(patch: pytest.MonkeyPatch, alter: Callable[[Any, CommandOutcome], CommandOutcome]) -> None:
@@ -176,18 +177,18 @@ def appends_are_committed_as_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "Writes under a revoked delegation are committed although another mount has changed the file", FILES, _CONTENT
+    "Writes under a revoked delegation are committed although another mount has changed the file", FILES, _DELEGATIONS
 )
 def late_writes_are_accepted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Inode, "accepts_delayed_writes", lambda *_: True)
 
 
-@mutation("Writes under a revoked delegation are refused although the file is unchanged", FILES, _CONTENT)
+@mutation("Writes under a revoked delegation are refused although the file is unchanged", FILES, _DELEGATIONS)
 def late_writes_are_always_refused(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(delegations, "mark_revoked", lambda inode: setattr(inode, "delegated_to", 0))
 
 
-@mutation("A mapped page whose write-back was left to the recall is committed like a new write", FILES, _CONTENT)
+@mutation("A mapped page whose write-back was left to the recall is committed like a new write", FILES, _DELEGATIONS)
 def late_mapped_pages_are_accepted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "_set_deferred_unlocks", lambda *_: None)
 
@@ -198,6 +199,6 @@ def resent_appends_are_repeated(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StagingFile, "mark_append", lambda self, request_id: original(self, 0))
 
 
-@mutation("Only a mount that polls for invalidations learns of a recall", FILES, _CONTENT)
+@mutation("Only a mount that polls for invalidations learns of a recall", FILES, _DELEGATIONS)
 def renewals_deliver_no_recalls(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(service, "RenewSession", type("NoCommand", (), {}))

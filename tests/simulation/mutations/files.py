@@ -142,12 +142,12 @@ def dead_waiters_keep_their_turn(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lock_queues, "WAITER_TTL", 1e6)
 
 
-@mutation("A lock is granted although a silent mount may have it among its local locks", FILES, "content races")
+@mutation("A lock is granted although a silent mount may have it among its local locks", FILES, "delegation races")
 def local_locks_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_possible_locks", lambda table: table.held)
 
 
-@mutation("A delegation is returned without the locks that were granted under it", FILES, "content races")
+@mutation("A delegation is returned without the locks that were granted under it", FILES, "delegation races")
 def recalls_leave_local_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Delegation, "return_locks", lambda self: asyncio.sleep(0))
 

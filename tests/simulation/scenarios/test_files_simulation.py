@@ -125,6 +125,10 @@ def test_every_write_that_has_returned_is_seen_through_open_files() -> None:
     assert simulation.run(1, 0, focus="content races").world.counts["blocked drops of pages"]
 
 
+def test_revoked_delegation_overwrites_no_newer_data_and_frees_no_lock() -> None:
+    simulation.run(1, 0, focus="delegation races")
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.slow
 def test_contents_are_seen_on_every_mount_under_random_faults() -> None:

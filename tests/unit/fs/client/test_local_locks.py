@@ -54,6 +54,12 @@ class Locker:
             await self.unlock(byte(1000))
             await asyncio.sleep(0.01)
 
+    async def wait_for_return(self) -> None:
+        async with asyncio.timeout(20):
+            while not any(isinstance(each, ReturnLocks) for each in self.sent):
+                await asyncio.sleep(0.01)
+        await asyncio.sleep(0.1)
+
     @property
     def table(self) -> Any:
         return self.mount.files.files[self.ino].delegation.locks
@@ -112,12 +118,17 @@ async def test_one_recall_returns_the_locks_and_the_writes(world: Any, request_k
         await other.lock(byte(0))
 
 
-async def test_locks_return_by_themselves_and_a_writer_keeps_the_delegation(world: Any, busy: Locker) -> None:
-    await asyncio.sleep(local_locks.LOCAL_SECONDS + 1)
-    assert [type(each) for each in busy.sent] == [ReturnLocks] and stored(world).delegated_to == 1
+async def test_locks_return_by_themselves_and_a_writer_keeps_the_delegation(
+    world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_locks, "LOCAL_SECONDS", 0.1)
+    writer = Locker(world, 1)
+    await writer.lock(byte(0))
+    await writer.wait_for_return()
+    assert [type(each) for each in writer.sent[-2:]] == [TakeLocks, ReturnLocks] and stored(world).delegated_to == 1
 
 
-@pytest.mark.parametrize("end", ["time", "close", "crash"])
+@pytest.mark.parametrize("end", ["return", "close", "crash"])
 async def test_reader_has_the_delegation_only_with_the_locks(world: Any, end: str) -> None:
     reader = Locker(world, 1)
     reader.handle = await reader.mount.open(os.O_RDONLY)
@@ -127,8 +138,10 @@ async def test_reader_has_the_delegation_only_with_the_locks(world: Any, end: st
         await reader.mount.release(reader.handle)
     elif end == "crash":
         reader.mount.files.stop()
-        Locker(world, 1, 2)
-    await asyncio.sleep(1 + (local_locks.LOCAL_SECONDS if end == "time" else 0))
+        reader = Locker(world, 1, 2)
+    else:
+        reader.table.end()
+    await reader.wait_for_return()
     assert not stored(world).delegated_to
 
 
