@@ -331,13 +331,13 @@ class Filesystem:
             await self._budgets.take(await file.content.get_inode(), len(data), may_refuse=handle != 0)
             # Each way of writing checks the handle's error only after its waits, in which a flush may drop writes.
             append_id = request_id if flags & os.O_APPEND else None
-            if flags & _SYNC_FLAGS or (append_id is not None and not self._may_stage_append(file)):
-                # Commit the earlier writes first, because this one must not overtake them.
-                await self._flush_quietly(file)
-            elif await self._try_stage(file, offset, data, handle, append_id):
+            is_synchronous = flags & _SYNC_FLAGS or (append_id is not None and not self._may_stage_append(file))
+            if not is_synchronous and await self._try_stage(file, offset, data, handle, append_id):
                 if (full := file.upload_if_full()) is not None:
                     self.start_flush(file, full)
                 return
+            # Commit the earlier writes first, because this one must not overtake them.
+            await self._flush_quietly(file)
             await self._write_unstaged(request_id, file, offset, data, flags, handle)
 
     def _may_stage_append(self, file: OpenFile) -> bool:
