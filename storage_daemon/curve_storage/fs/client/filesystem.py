@@ -687,8 +687,10 @@ class Filesystem:
         # An exhausted quota raises OSError instead. It affects only one tenant, so it must not slow down the others.
         if isinstance(cause, NoSpace):
             self.admission.on_out_of_space()
-        self.kernel.invalidate_attributes(file.ino)
-        self.pages.discard(file.ino)
+        # A new data process drops the pages of all open files anyway, as soon as it can reach the kernel.
+        if self.has_kernel:
+            self.kernel.invalidate_attributes(file.ino)
+            self.pages.discard(file.ino)
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background until it finishes or `stop` is called."""

@@ -181,10 +181,11 @@ async def test_mapped_pages_are_written_back_for_the_next_lock_holder(world: Any
 
 async def revoke(world: Any) -> Any:
     """Have another mount revoke the delegation of mount 1, and return that mount, which has the file open."""
-    del world.mounts[1]
+    silent = world.mounts.pop(1)
     world.wait(int(LEASE_TTL) + 1)
     other = world.mount(2)
     other.handle = await other.open()
+    world.mounts[1] = silent
     return other
 
 

@@ -141,7 +141,7 @@ def _is_database_lock_file(partition: Partition, ino: int) -> bool:
 
 
 def _may_write_sqlite_database(locks: LockTable, session: int) -> bool:
-    if locks.taken_by == session and locks.is_sqlite:
+    if locks.taken_by and locks.taken_by == session and locks.is_sqlite:
         return True
     return any(
         lock.session == session and lock.exclusive and database_locks.is_sqlite_lock(lock) for lock in locks.held
