@@ -16,6 +16,7 @@ import pytest
 from curve_storage.errors import NoSpace
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, FileLock
 from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fs.protocol.requests.locks import CloseLocks, SetLock
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL
 from curve_storage.fs.protocol.requests.slices import Write
@@ -126,6 +127,8 @@ async def test_restarted_data_process_does_not_repeat_committed_write(world: Any
     first.calls.after = killed
     with pytest.raises(asyncio.CancelledError):
         await first.flush()
+    del world.mounts[1]
+    world.wait(int(LEASE_TTL) + 1)
     assert await other.read() == b"a" * size
     await other.write(b"b" * size, flags=os.O_DSYNC)
     successor = world.mount(1, generation=2)
