@@ -87,7 +87,7 @@ def _example(kind: Any, path: str, is_full: bool) -> Any:
     """Return a value of a type. It depends only on `path`, so that a new field leaves the other values unchanged."""
     number = zlib.crc32(path.encode())
     match kind:
-        case inspect.StructType():
+        case inspect.StructType() | inspect.NamedTupleType():
             fields = [each for each in kind.fields if is_full or each.required]
             return kind.cls(**{each.name: _example(each.type, f"{path}.{each.name}", is_full) for each in fields})
         case inspect.UnionType():
@@ -106,7 +106,7 @@ def _example(kind: Any, path: str, is_full: bool) -> Any:
             return -(-low // step) * step + number % min((high - low) // step + 1, 9999) * step
         case inspect.StrType():
             digits = f"{number:08x}"
-            return next(each for each in (digits, 2 * digits) if re.search(kind.pattern or "", each))
+            return next(each for each in (digits, 2 * digits, "1-2") if re.search(kind.pattern or "", each))
         case inspect.BytesType():
             return number.to_bytes(4).ljust(kind.min_length or 0, b"x")[: kind.max_length]
         case inspect.BoolType():
