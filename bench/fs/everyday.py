@@ -21,11 +21,10 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.fs.space import Row
+from bench.fs.rows import Row, report_rows
 from bench.harness import output
 from bench.harness.history import ROOT
 from bench.harness.two_mount_jobs import sync_directory
@@ -212,12 +211,7 @@ def main() -> None:
                 report("  ".join(row.cells()))
                 rows.append(row)
             shutil.rmtree(first / job)
-    output.write(options.output, [{**asdict(row), "met": row.met} for row in rows])
-    table = output.columns(("WHAT", "FIGURES", "RESULT", "GOAL", ""), left=("WHAT", "FIGURES", ""))
-    for row in rows:
-        table.add_row(*row.cells())
-    output.console(150).print(table)
-    output.exit_if_missed(table)
+    report_rows(rows, options.output)
 
 
 if __name__ == "__main__":

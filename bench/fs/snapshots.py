@@ -12,16 +12,14 @@ import multiprocessing
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from bench.fs.space import Row, time_writes
-from bench.harness import output
+from bench.fs.rows import Row, report_rows
+from bench.fs.space import time_writes
 from bench.harness.history import ROOT
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle, quotas
@@ -131,10 +129,7 @@ def main() -> None:
             on_cluster(layout, partial(_prepare, store=store))
             with cold_mount(layout, _NAME, directory / "mount") as mount:
                 rows = [*compare_with_cp(layout, mount, options.files), measure_latency(layout, mount, options.rounds)]
-    output.write(options.output, [{**asdict(row), "met": row.met} for row in rows])
-    for row in rows:
-        print("  ".join(row.cells()))
-    sys.exit(not all(row.met for row in rows))
+    report_rows(rows, options.output)
 
 
 if __name__ == "__main__":

@@ -18,11 +18,11 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import median
 from typing import TypeVar
 
+from bench.fs.rows import Row, report_rows
 from bench.harness import output
 from bench.harness.history import ROOT
 from curve_storage.client.cluster import Cluster
@@ -61,29 +61,6 @@ _OBJECT_WRITE = INLINE_LIMIT + 4 * KiB
 _METRIC_DELAY = 2.5
 """Seconds after which the volume host, which polls its data processes every second, exports their current counters."""
 _COMMITS = 200
-
-
-@dataclass(frozen=True)
-class Row:
-    """One result with the figures that it comes from. `goal` is its maximum, or its minimum if `at_least`."""
-
-    what: str
-    figures: str
-    value: float
-    goal: float
-    at_least: bool = False
-
-    @classmethod
-    def ratio(cls, what: str, part: float, whole: float, unit: str, goal: float, *, at_least: bool = False) -> Row:
-        return cls(what, f"{part:,.1f} / {whole:,.1f} {unit}", part / whole, goal, at_least)
-
-    @property
-    def met(self) -> bool:
-        return self.value >= self.goal if self.at_least else self.value <= self.goal
-
-    def cells(self) -> tuple[str, ...]:
-        goal = f"{'≥' if self.at_least else '≤'} {self.goal:g}"
-        return self.what, self.figures, f"{self.value:.3g}", goal, "met" if self.met else "missed"
 
 
 class Job:
@@ -388,13 +365,7 @@ def main() -> None:
                 for row in Job(name, cluster, directory, options, report).run(store):
                     report("  ".join(row.cells()))
                     found.append(row)
-    rows = [row for found in results.values() for row in found]
-    output.write(options.output, [{**asdict(row), "met": row.met} for row in rows])
-    table = output.columns(("WHAT", "FIGURES", "RESULT", "GOAL", ""), left=("WHAT", "FIGURES", ""))
-    for row in rows:
-        table.add_row(*row.cells())
-    output.console(150).print(table)
-    output.exit_if_missed(table)
+    report_rows([row for found in results.values() for row in found], options.output)
 
 
 if __name__ == "__main__":

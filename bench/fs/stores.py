@@ -18,7 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from bench import cpu_limit
-from bench.fs.space import Row
+from bench.fs.rows import Row
 from bench.harness import output
 from bench.harness.history import ROOT
 from curve_storage.aio.tasks import gather_or_cancel
