@@ -16,11 +16,12 @@ from curve_storage.fuse import abi
 _out_header: Final = abi.OUT_HEADER.pack
 
 
-def invalidate_inode(descriptor: int, inode: int, *, pages: bool) -> None:
-    """Invalidate the cached attributes of an inode, and with `pages` also its cached data."""
-    # The kernel drops the pages from this offset on, and none for a negative one.
-    offset = 0 if pages else -1
-    body = abi.NOTIFY_INVAL_INODE.pack(inode, offset, 0)
+def invalidate_inode(descriptor: int, inode: int, *, offset: int, length: int) -> None:
+    """Invalidate the cached attributes of an inode, and the pages of a range of its data.
+
+    A negative offset means no pages, and the length 0 all pages from the offset on.
+    """
+    body = abi.NOTIFY_INVAL_INODE.pack(inode, offset, length)
     head = _out_header(abi.OUT_HEADER.size + len(body), abi.Notify.INVAL_INODE, 0)
     try:
         os.writev(descriptor, (head, body))

@@ -247,14 +247,18 @@ class FuseSession:
 
     def invalidate_attributes(self, inode: int) -> None:
         """Invalidate the kernel's cached attributes of an inode, but keep its cached data. Raise OSError on failure."""
-        notifications.invalidate_inode(self._fd, inode, pages=False)
+        notifications.invalidate_inode(self._fd, inode, offset=-1, length=0)
 
     def invalidate_pages(self, inode: int) -> None:
         """Invalidate the kernel's cached attributes and data of an inode.
 
         Call this only from another thread: it blocks on reads and writes that the event loop has to answer.
         """
-        notifications.invalidate_inode(self._fd, inode, pages=True)
+        notifications.invalidate_inode(self._fd, inode, offset=0, length=0)
+
+    def invalidate_range(self, inode: int, start: int, end: int) -> None:
+        """Do the same as `invalidate_pages`, but only for the pages that have bytes between two offsets."""
+        notifications.invalidate_inode(self._fd, inode, offset=start, length=end - start)
 
     def extend_size(self, inode: int, size: int) -> None:
         """Raise the kernel's cached size of a file to at least `size` bytes. Call this only from another thread."""

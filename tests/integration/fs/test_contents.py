@@ -8,6 +8,7 @@ import os
 import resource
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,7 +17,7 @@ import pytest
 
 from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until_data
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
 from tests.integration.fs.random_compare import send
 from tests.integration.fs.random_io import opened
 
@@ -74,26 +75,53 @@ def test_mapped_data_is_seen_by_the_next_lock_holder(here: Path, there: Path, is
     assert (there / "table").read_bytes() == b"AB"
 
 
-def test_sendfile_of_a_file_that_was_just_opened_sees_a_change_soon(here: Path, there: Path) -> None:
-    """The pages may be dropped only after the write has returned. The compatibility page lists this exception."""
-    (here / "page").write_bytes(b"version 1")
-    with open(there / "page", "rb") as file:
-        assert send(file.fileno()) == b"version 1"
-        with open(here / "page", "r+b", buffering=0) as writer:
-            writer.write(b"Version 2, longer")
-            until_data(lambda: send(file.fileno()) == b"Version 2, longer", 5)
-
-
-def test_sendfile_and_mappings_of_an_open_file_see_a_change(here: Path, there: Path) -> None:
+@pytest.mark.parametrize("idle", [0, 2 * HOLD_SECONDS])
+def test_sendfile_and_mappings_of_an_open_file_see_a_change(here: Path, there: Path, idle: float) -> None:
     (here / "page").write_bytes(b"version 1")
     with open(there / "page", "rb") as file, mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ) as mapping:
         assert send(file.fileno()) == b"version 1"
-        time.sleep(2 * HOLD_SECONDS)
+        time.sleep(idle)
         with open(here / "page", "r+b", buffering=0) as writer:
             writer.write(b"Version 2, longer")
             assert (mapping[:], send(file.fileno())) == (b"V", b"Version 2, longer")
             writer.truncate(4)
             assert send(file.fileno()) == b"Vers"
+
+
+def test_sendfile_sees_a_write_that_raced_with_the_open(here: Path, there: Path) -> None:
+    def write(path: Path) -> None:
+        with opened(path, os.O_WRONLY) as file:
+            os.pwrite(file, b"Version 2, longer", 0)
+
+    with ThreadPoolExecutor(1) as pool:
+        for number in range(100):
+            (here / str(number)).write_bytes(b"version 1")
+            writing = pool.submit(write, here / str(number))
+            with opened(there / str(number), os.O_RDONLY) as file:
+                send(file)
+                writing.result()
+                assert send(file) == b"Version 2, longer"
+
+
+def test_mappings_see_the_other_write_of_two_concurrent_ones(here: Path, there: Path) -> None:
+    """A write to a part of a page that is not cached keeps it locked, which stops the kernel from dropping all."""
+    size = 8 * MiB
+    (here / "file").write_bytes(bytes(size))
+    barrier = threading.Barrier(2, timeout=20)
+
+    def write(directory: Path, own: int, other: int) -> list[int]:
+        seen = []
+        with opened(directory / "file", os.O_RDWR) as file, mmap.mmap(file, 0, prot=mmap.PROT_READ) as mapping:
+            for number in range(1, 41):
+                assert mapping[other] == number - 1
+                barrier.wait()
+                os.pwrite(file, bytes([number]), own)
+                barrier.wait()
+                seen.append(mapping[other])
+        return seen
+
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(write, (here, there), (0, size - 1), (size - 1, 0))) == [list(range(1, 41))] * 2
 
 
 def test_two_writers_of_partial_pages_do_not_wait_for_each_other(here: Path, there: Path) -> None:

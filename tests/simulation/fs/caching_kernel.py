@@ -18,7 +18,7 @@ import asyncio
 import errno
 import itertools
 import os
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ from functools import partial
 
 from curve_storage.fuse import abi
 from curve_storage.fuse.abi import Opcode
-from tests.simulation.fs.kernel import Handle, Kernel, Seen, decode_attributes, decode_listing
+from tests.simulation.fs.kernel import Handle, Kernel, Seen, decode_attributes, decode_listing, page_span
 from tests.simulation.runtime.loop import Process
 
 _NAME_AT = {
@@ -38,6 +38,7 @@ _NAME_AT = {
 """For each request that adds a name, the offset of that name in its body."""
 _CHANGES_OF_ATTRIBUTES = frozenset({Opcode.WRITE, Opcode.FALLOCATE, Opcode.SETXATTR, Opcode.UNLINK, Opcode.RMDIR})
 _ALWAYS = float("inf")
+_ALL_PAGES = page_span(0, 0)
 
 
 @dataclass
@@ -77,8 +78,8 @@ class CachingKernel(Kernel):
         self._attributes: dict[int, _Attributes] = {}
         self._versions = itertools.count(1)
         self._threads = itertools.count(1)
-        self._page_users: Counter[int] = Counter()
-        """For each inode, the number of requests that have locked one of its pages."""
+        self._locked_pages: defaultdict[int, list[range]] = defaultdict(list)
+        """For each inode, the pages that each request in progress has locked."""
         self._dirty: dict[int, dict[int, tuple[Handle, bytes]]] = {}
         """For each inode, the pages that mappings have changed, by their offsets."""
 
@@ -130,31 +131,35 @@ class CachingKernel(Kernel):
         self._pages.setdefault(handle.node, {})[offset] = page
         self._dirty.setdefault(handle.node, {})[offset] = handle, page
 
-    async def write_back(self, node: int) -> None:
+    async def write_back(self, node: int, span: range = _ALL_PAGES) -> None:
         """Send the pages that mappings have changed, as munmap(2) does."""
-        for offset, (handle, page) in self._dirty.pop(node, {}).items():
+        dirty = self._dirty.get(node, {})
+        for offset, (handle, page) in [(at, dirty.pop(at)) for at in list(dirty) if at in span]:
             body = abi.IO_IN.pack(handle.number, offset, len(page), abi.WRITE_CACHE, 0, 0, 0) + page
-            with self.using_pages(handle), suppress(OSError):
+            with self.using_pages(handle, page_span(offset, len(page))), suppress(OSError):
                 await self._request(Opcode.WRITE, node, body)
 
     async def read_through(self, handle: Handle, offset: int, size: int) -> bytes:
-        with self.using_pages(handle):
+        with self.using_pages(handle, page_span(offset, size)):
             return await super().read_through(handle, offset, size)
 
     async def _write(self, handle: Handle, offset: int, data: bytes) -> None:
-        with self.using_pages(handle):
+        with self.using_pages(handle, page_span(offset, len(data))):
             await super()._write(handle, offset, data)
 
     @contextmanager
-    def using_pages(self, handle: Handle) -> Iterator[None]:
-        """Keep a page of a file locked, unless the handle bypasses the page cache."""
+    def using_pages(self, handle: Handle, span: range = _ALL_PAGES) -> Iterator[None]:
+        """Keep pages of a file locked, unless the handle bypasses the page cache."""
         self._loop = asyncio.get_running_loop()
-        users = 0 if handle.flags & (os.O_DIRECT | os.O_APPEND) else 1
-        self._page_users[handle.node] += users
+        locked = [] if handle.flags & (os.O_DIRECT | os.O_APPEND) else self._locked_pages[handle.node]
+        locked.append(span)
         try:
             yield
         finally:
-            self._page_users[handle.node] -= users
+            locked.remove(span)
+
+    def _is_locked(self, node: int, span: range) -> bool:
+        return any(each.start < span.stop and span.start < each.stop for each in self._locked_pages[node])
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
@@ -234,11 +239,12 @@ class CachingKernel(Kernel):
     def _notice(self, code: int, body: bytes) -> None:
         process = self._process
         if code == abi.Notify.INVAL_INODE and process.threaded:
-            node, offset, _ = abi.NOTIFY_INVAL_INODE.unpack(body)
-            if offset >= 0 and (self._page_users[node] or node in self._dirty):
+            node, offset, length = abi.NOTIFY_INVAL_INODE.unpack(body)
+            span = page_span(offset, length)
+            if offset >= 0 and (self._is_locked(node, span) or any(at in span for at in self._dirty.get(node, ()))):
                 self._invalidate(node)
                 process.world.counts["blocked drops of pages"] += 1
-                process.thread_waits.append(partial(self._drop_pages_later, node))
+                process.thread_waits.append(partial(self._drop_pages_later, node, span))
                 return
         super()._notice(code, body)
         if code == abi.Notify.INVAL_INODE:
@@ -258,12 +264,12 @@ class CachingKernel(Kernel):
         else:
             apply()
 
-    def _drop_pages_later(self, node: int, resume: Callable[[], None]) -> None:
+    def _drop_pages_later(self, node: int, span: range, resume: Callable[[], None]) -> None:
         async def drop() -> None:
-            await self.write_back(node)
-            while self._page_users[node]:
+            await self.write_back(node, span)
+            while self._is_locked(node, span):
                 await asyncio.sleep(0.003)
-            self._pages.pop(node, None)
+            self._drop_pages(node, span)
             resume()
 
         self._loop.call_soon(lambda: self._loop.create_task(drop()))

@@ -38,6 +38,7 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         for scenario in (
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
+            self._two_writers_of_one_page,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -223,15 +224,32 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
 
     async def _two_writers(self, subject: Content) -> None:
         """Each write has a page locked while it waits for the other mount, which has to drop the pages."""
+        returned = {0: 0, PAGE: 0}
 
-        async def keep_writing(node: FileNode, offset: int) -> None:
+        async def keep_writing(node: FileNode, offset: int, other_offset: int) -> None:
             async with self._opened(node, subject, os.O_RDWR) as handle:
                 await asyncio.sleep(_REPORTED)
                 for number in range(1, 11):
-                    began = self.world.scheduler.time
-                    await node.kernel.write(handle, offset, marked(number, PAGE))
-                    if self.world.scheduler.time - began > MAX_DELAY:
-                        self.world.fail("two mounts that write to one file wait for each other")
+                    await self._write_promptly(node, handle, offset, number)
+                    returned[offset] = number
+                    expected = returned[other_offset]
+                    if max(marks(await node.kernel.read(handle, other_offset, PAGE)) or [0]) < expected:
+                        self.world.fail("sendfile does not see a write that has returned during its own mount's")
 
-        await asyncio.gather(keep_writing(self.writer, 0), keep_writing(self.reader, PAGE))
+        await asyncio.gather(keep_writing(self.writer, 0, PAGE), keep_writing(self.reader, PAGE, 0))
         self._require(await self._read_all(self.leaser, subject), [10, 10], "a concurrent write is missing")
+
+    async def _two_writers_of_one_page(self, subject: Content) -> None:
+        async def keep_writing(node: FileNode) -> None:
+            async with self._opened(node, subject, os.O_RDWR) as handle:
+                await asyncio.sleep(_REPORTED)
+                for number in range(1, 11):
+                    await self._write_promptly(node, handle, 0, number)
+
+        await asyncio.gather(keep_writing(self.writer), keep_writing(self.reader))
+
+    async def _write_promptly(self, node: FileNode, handle: Handle, offset: int, number: int) -> None:
+        began = self.world.scheduler.time
+        await node.kernel.write(handle, offset, marked(number, PAGE))
+        if self.world.scheduler.time - began > MAX_DELAY:
+            self.world.fail("two mounts that write to one file wait for each other")

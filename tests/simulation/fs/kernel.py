@@ -175,6 +175,12 @@ class Device:
         return len(data)
 
 
+def page_span(offset: int, length: int) -> range:
+    """Return the offsets of all bytes in the pages of a range. The length 0 means the rest of the file."""
+    end = offset + length if length else 1 << 63
+    return range(offset - offset % PAGE, end + -end % PAGE)
+
+
 class Kernel:
     """The system calls of one mount, translated to FUSE requests. A failed call raises OSError.
 
@@ -198,14 +204,17 @@ class Kernel:
 
     def _notice(self, code: int, body: bytes) -> None:
         if code == abi.Notify.INVAL_INODE:
-            node, offset, _ = abi.NOTIFY_INVAL_INODE.unpack(body)
+            node, offset, length = abi.NOTIFY_INVAL_INODE.unpack(body)
             if offset < 0:
                 return
-            self._pages.pop(node, None)
+            self._drop_pages(node, page_span(offset, length))
         elif code != abi.Notify.INVAL_ENTRY:
             return
         if not self._process.threaded:
             self._process.world.fail(f"{self._process.name} waits for the kernel, which may be waiting for it")
+
+    def _drop_pages(self, node: int, span: range) -> None:
+        self._pages[node] = {at: page for at, page in self._pages.get(node, {}).items() if at not in span}
 
     @asynccontextmanager
     async def locked(self, *nodes: int, shared: bool = False) -> AsyncIterator[None]:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from curve_storage.fs.client import filesystem
 from curve_storage.fs.client.data.staging import StagingFile
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.kernel_view import UnansweredWrite
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.client.page_cache import PageCache
 from curve_storage.fs.client.read_cache import inodes
@@ -159,6 +160,16 @@ def attributes_overtake_the_drop_of_pages(patch: pytest.MonkeyPatch) -> None:
 def invalidations_wait_for_writes(patch: pytest.MonkeyPatch) -> None:
     original = filesystem.OpenFileGuard.__init__
     patch.setattr(filesystem.OpenFileGuard, "__init__", lambda self, files, file, _: original(self, files, file, False))
+
+
+@mutation("An invalidation waits for a changed page that a write has locked", FILES, _CONTENT)
+def invalidations_wait_for_writes_to_the_same_page(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(UnansweredWrite, "shares_page_with", lambda *_: False)
+
+
+@mutation("An invalidation does not wait for the changed pages while the mount writes to others", FILES, _CONTENT)
+def changed_pages_are_dropped_late(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(UnansweredWrite, "shares_page_with", lambda *_: True)
 
 
 @mutation("The pages that a mapping has changed are not written back for the next lock holder", FILES, _CONTENT)

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import os
 import stat
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -114,7 +114,6 @@ class Mount:
         partitions._sequences = defaultdict(SequenceAllocator)
         partitions.registration = None
         partitions._used = {ROOT_INO}
-        partitions._awaited_inos = Counter()
         directory = world.folder / f"mount{session}"
         clock = SystemClock()
         partitions.clock = clock
@@ -127,7 +126,10 @@ class Mount:
         )
         self.files = Filesystem(partitions, objects, directory, clock, cache)
         self.files.kernel = SimpleNamespace(
-            invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None, extend_size=lambda *_: None
+            invalidate_attributes=lambda _: None,
+            invalidate_pages=lambda _: None,
+            invalidate_range=lambda *_: None,
+            extend_size=lambda *_: None,
         )
         self.requests = FilesystemOperations(self.files)
         self.locking = self.requests._locks

@@ -48,6 +48,7 @@ from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, FileL
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
 from curve_storage.fs.protocol.requests.directories import Lookup
+from curve_storage.fs.protocol.requests.invalidations import ChangedRange
 from curve_storage.fs.protocol.requests.slices import Allocate, GetSlices, SlicesReply
 from curve_storage.fuse.ops import Buffer
 from curve_storage.telemetry import logs
@@ -246,11 +247,14 @@ class Filesystem:
 
     # ---- Open files
 
-    async def open(self, request_id: int, ino: int, flags: int, likely_size: int = 0) -> tuple[int, bool]:
+    async def open(
+        self, request_id: int, ino: int, flags: int, likely_size: int = 0, cached_size: int = MAX_INT64
+    ) -> tuple[int, bool]:
         """Open a file, and return its handle and whether the kernel may keep its cached pages.
 
         As on a local file system, this succeeds even if the file has been unlinked since its lookup. `likely_size` is
         the size that the kernel has last received, or 0. It decides whether the slices are fetched at once.
+        `cached_size` is a size that the kernel is known to have at least.
         """
         slices: SlicesReply | None = None
         is_small = 0 < likely_size <= _MAX_PRELOADED_SIZE
@@ -265,10 +269,27 @@ class Filesystem:
             # A negative time means that garbage collection has begun to remove the file.
             if inode.last_open_time < 0 and ino not in self.handles.by_inode:
                 raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+            if inode.size > cached_size and flags & os.O_ACCMODE != os.O_WRONLY:
+                await self._raise_size_for_open(file, cached_size)
+                inode = self.local_view(inode)
             handle, keep_pages = self.add_handle(request_id, inode, flags, likely_size)
             if slices is not None:
                 file.content.preload(slices)
         return handle, keep_pages
+
+    async def _raise_size_for_open(self, file: OpenFile, cached_size: int) -> None:
+        """Give the kernel the size of a file that is being opened, if that may be more than it has cached.
+
+        The reply to an open has no attributes, and another mount may have extended the file since the kernel got them.
+        """
+        while (inode := file.content.known_inode()).size > cached_size:
+            written = self._written.get(file.ino)
+            # The kernel knows the size that its own writes have produced.
+            if file.staging_files or (written is not None and written.change == inode.change):
+                return
+            await self.pages.update(file)
+            await self.pages.extend_size(file.ino, inode.size)
+            cached_size = inode.size
 
     def prefetch(self, files: list[SlicesReply]) -> None:
         """Start to download the objects of small files into memory, except for files that this node has cached."""
@@ -312,6 +333,9 @@ class Filesystem:
             # These reads bypass the page cache, so the kernel does not refresh the attributes before them.
             if flags & (os.O_DIRECT | os.O_APPEND):
                 await file.content.refresh()
+            elif file.content.inode is None and ino in self.handles.by_inode:
+                # An earlier data process has opened the file. The read has locked pages, so it must not wait.
+                await file.content.refresh(no_recall=True)
             return await file.read(offset, size)
 
     async def write(
@@ -646,11 +670,11 @@ class Filesystem:
             self.local_view(inode)
             await self.pages.update(file)
 
-    async def revalidate(self, ino: int) -> None:
+    async def revalidate(self, ino: int, changed: list[ChangedRange]) -> None:
         """Drop the outdated pages of a file that another mount may have changed. See `PageCache.revalidate`."""
         if ino in self.files:
             with self.using(ino) as file:
-                await self.pages.revalidate(file)
+                await self.pages.revalidate(file, changed)
 
     # ---- Background work
 

@@ -13,9 +13,34 @@ kernel has not written itself is another mount's change. For example:
 from __future__ import annotations
 
 import asyncio
+import mmap
 from typing import Final
 
 UNKNOWN_VERSION: Final = -1
+_PAGE: Final = mmap.PAGESIZE
+
+
+class UnansweredWrite:
+    """A context manager that keeps a write in the list `writes` while it is in progress.
+
+    The kernel has already put its data into the cached pages, and may keep these locked until it gets the reply.
+    """
+
+    def __init__(self, writes: list[UnansweredWrite], offset: int, data: memoryview) -> None:
+        self._writes = writes
+        self.start = offset
+        self.end = offset + len(data)
+        self.data = data
+
+    def __enter__(self) -> None:
+        self._writes.append(self)
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._writes.remove(self)
+
+    def shares_page_with(self, start: int, end: int) -> bool:
+        """Return whether any of its pages has bytes between two file offsets."""
+        return self.start // _PAGE <= (end - 1) // _PAGE and start // _PAGE <= (self.end - 1) // _PAGE
 
 
 class KernelView:
@@ -31,6 +56,7 @@ class KernelView:
             does that at some time after the reply to the open.
         drop: The task that drops the pages last, until it has finished.
         is_drop_queued: Whether that task has yet to begin, so that it also covers a further change.
+        writes: The writes from the kernel's pages that have not been answered, oldest first.
     """
 
     def __init__(self) -> None:
@@ -41,6 +67,7 @@ class KernelView:
         self.is_initialized = False
         self.drop: asyncio.Task[None] | None = None
         self.is_drop_queued = False
+        self.writes: list[UnansweredWrite] = []
 
     def on_own_change(self, version: int) -> None:
         """Record that a change that the kernel's pages already include has created this version.

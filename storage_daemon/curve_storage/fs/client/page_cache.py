@@ -30,17 +30,22 @@ from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.handle_bits import uses_page_cache
 from curve_storage.fs.client.handles import HandleTable
-from curve_storage.fs.client.kernel_view import UNKNOWN_VERSION
+from curve_storage.fs.client.kernel_view import UNKNOWN_VERSION, UnansweredWrite
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.protocol.model import Inode
-from curve_storage.fs.protocol.requests.attributes import GetInode
+from curve_storage.fs.protocol.requests.invalidations import MAX_WAIT_SECONDS, ChangedRange
+from curve_storage.fuse.ops import Buffer
 from curve_storage.units import KiB
 
 MAX_REMEMBERED_FILES: Final = 16384
 """The maximum number of closed files about which a mount remembers something."""
-MAX_REVALIDATION_SECONDS: Final = 5.0
-"""Seconds for which another mount's change waits for the kernel to drop a file's pages."""
+MAX_CONTENDED_SECONDS: Final = 5.0
+"""Seconds for which another mount's change waits for the pages of a file that this mount is changing too.
+
+This ends a deadlock that the mount cannot see, for example if its changes fill the kernel's queue of requests.
+"""
+_MAX_THREADS: Final = 1024
 _BYTES_PER_CHECK: Final = 128 * KiB
 """Fetching this much of a file again costs at least as much as one request of the kernel for the attributes."""
 _CHECK_SECONDS: Final = 0.002
@@ -54,9 +59,25 @@ class KernelNotifier(Protocol):
 
     def invalidate_pages(self, inode: int) -> None: ...
 
+    def invalidate_range(self, inode: int, start: int, end: int) -> None: ...
+
     def extend_size(self, inode: int, size: int) -> None: ...
 
     def expire_names(self, names: list[tuple[int, bytes]]) -> None: ...
+
+
+def overlay(data: Buffer, offset: int, parts: list[tuple[int, bytes]]) -> Buffer:
+    """Return `data`, which begins at a file offset, with the parts written over it. They may extend it."""
+    result = bytearray(data)
+    for start, part in parts:
+        result += bytes(max(0, start - offset - len(result)))
+        result[start - offset : start - offset + len(part)] = part
+    return result
+
+
+def _is_writing(file: OpenFile, ranges: list[ChangedRange]) -> bool:
+    """Return whether an unanswered write may have locked a page of one of the ranges."""
+    return any([write.shares_page_with(each.start, each.end) for write in file.kernel_view.writes for each in ranges])
 
 
 class PageCache:
@@ -79,11 +100,11 @@ class PageCache:
         self._tasks = tasks
         self._released_versions: OrderedDict[int, int] = OrderedDict()
         """For each file that was open and is now closed, the version of its cached pages. The oldest is first."""
-        self._executor = ThreadPoolExecutor(thread_name_prefix="pages")
-        """Threads for invalidating pages.
+        self._executor = ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="pages")
+        """Threads for invalidating pages. One is started only if all others are busy.
 
-        Invalidation waits for pending reads, and reads from a directory-backed object store need the event loop's
-        default executor. Sharing that executor could deadlock.
+        An invalidation waits for the requests that use the pages, which may wait for an object store or another mount.
+        It must not keep other files waiting for a thread meanwhile, nor take one that such a request needs.
         """
 
     # ---- Opening and closing
@@ -124,26 +145,62 @@ class PageCache:
 
     # ---- Changes by other mounts
 
-    async def revalidate(self, file: OpenFile) -> None:
-        """Fetch a file's inode, and drop its pages if they are outdated. Another mount's change may wait for this.
+    async def revalidate(self, file: OpenFile, changed: list[ChangedRange]) -> None:
+        """Fetch a file's inode, and drop its pages if they are outdated. Another mount's change waits for this.
 
-        The work continues in the background if waiting for it could deadlock. The kernel cannot drop a page while a
-        request uses it, and that request may in turn be waiting for the other mount: a change for that mount's
-        acknowledgement, and any request for its lease.
+        The kernel cannot drop a page while a request uses it. A change by this mount may in turn be waiting for the
+        other mount, so waiting for it could deadlock. While there is one, this therefore returns as soon as the pages
+        of the `changed` ranges have been dropped, or at once if a write uses one of these or no range is known. The
+        rest of the work continues in the background.
         """
         now = self._metadata.clock.monotonic
-        deadline = now() + MAX_REVALIDATION_SECONDS
-        task = self._tasks.spawn(self._fetch_and_update(file))
-        while not (task.done() or file.changes_in_progress or self._metadata.is_waiting_for_lease(file.ino)):
-            if now() >= deadline:
-                return
-            await asyncio.wait([task], timeout=_CHECK_SECONDS)
+        started = now()
+        fetch = self._tasks.spawn(self._fetch(file))
+        tasks = [self._tasks.spawn(self._update_after(file, fetch))]
+        while not any([task.done() for task in tasks]) and now() < started + MAX_WAIT_SECONDS:
+            if file.changes_in_progress:
+                if not changed or _is_writing(file, changed) or now() >= started + MAX_CONTENDED_SECONDS:
+                    return
+                if len(tasks) == 1:
+                    tasks.append(self._tasks.spawn(self._drop_ranges_after(file, fetch, changed)))
+            await asyncio.wait(tasks, timeout=_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _fetch_and_update(self, file: OpenFile) -> None:
-        # Garbage collection may have removed the file, or the mount may have ended.
+    async def _fetch(self, file: OpenFile) -> Inode | None:
+        """Fetch a file's committed inode. Return None if the file has been removed or the mount has ended."""
+        try:
+            # The holder of a lease or a delegation may be the very mount that is waiting for this one.
+            return await file.content.refresh(no_recall=True)
+        except (OSError, CurveError):
+            return None
+
+    async def _update_after(self, file: OpenFile, fetch: asyncio.Task[Inode | None]) -> None:
+        inode = await fetch
+        if inode is not None:
+            if inode.is_delegated_elsewhere(self._metadata.session):
+                self._tasks.spawn(self._recall(file))
+            with suppress(OSError):
+                await self.update(file)
+
+    async def _recall(self, file: OpenFile) -> None:
+        """Recall a delegation that was granted while the leader did not know that this mount has the file open."""
         with suppress(OSError, CurveError):
-            file.content.update_inode((await self._metadata.query(file.ino, GetInode(file.ino))).inode)
+            await file.content.refresh()
             await self.update(file)
+
+    async def _drop_ranges_after(
+        self, file: OpenFile, fetch: asyncio.Task[Inode | None], changed: list[ChangedRange]
+    ) -> None:
+        # Before the fetch has finished, a read would fill the pages with the old content again.
+        inode = await fetch
+        if inode is not None:
+            with suppress(OSError):
+                await asyncio.get_running_loop().run_in_executor(self._executor, self._drop_ranges, inode, changed)
+
+    def _drop_ranges(self, inode: Inode, changed: list[ChangedRange]) -> None:
+        for each in changed:
+            self.kernel.invalidate_range(inode.ino, each.start, each.end)
+        # This locks the page of the last byte, which must therefore be one of the changed ones.
+        self._extend(inode.ino, min(inode.size, max([each.end for each in changed])))
 
     async def update(self, file: OpenFile) -> None:
         """Wait until the kernel has no pages of an open file that are older than its newest known inode."""
@@ -184,8 +241,14 @@ class PageCache:
 
     def _drop_and_extend(self, ino: int, size: int) -> None:
         self.kernel.invalidate_pages(ino)
-        # Dropping the pages makes the kernel discard a reply that carries the new size. Also, sendfile(2) and
-        # RWF_APPEND use the size that the kernel has cached, even if it has expired.
+        # Dropping the pages makes the kernel discard a reply that carries the new size.
+        self._extend(ino, size)
+
+    async def extend_size(self, ino: int, size: int) -> None:
+        """Raise a file's size in the kernel. sendfile(2) and RWF_APPEND use that size even if it has expired."""
+        await asyncio.get_running_loop().run_in_executor(self._executor, self._extend, ino, size)
+
+    def _extend(self, ino: int, size: int) -> None:
         if size:
             self.kernel.extend_size(ino, size)
             # A local truncation may have overtaken this size, so the kernel must not cache it.
@@ -215,6 +278,26 @@ class PageCache:
         return file is None or (file.kernel_view.drop is None and not self._is_stale(file))
 
     # ---- Writes of this mount
+
+    def writing(self, ino: int, offset: int, data: memoryview, *, is_cached: bool) -> UnansweredWrite:
+        """Return a context manager for the time until a write is answered. `is_cached` says if the pages have it."""
+        file = self._files.get(ino)
+        return UnansweredWrite(file.kernel_view.writes if is_cached and file is not None else [], offset, data)
+
+    def unanswered_data(self, ino: int, handle: int, offset: int, size: int) -> list[tuple[int, bytes]]:
+        """Return the offsets and the data that unanswered writes have within the range of a read, oldest first.
+
+        If their pages have just been dropped, the read fills them again. Without this data, they would stay outdated.
+        """
+        file = self._files.get(ino)
+        parts: list[tuple[int, bytes]] = []
+        if file is not None and uses_page_cache(handle):
+            for write in file.kernel_view.writes:
+                start = max(offset, write.start)
+                end = min(offset + size, write.end)
+                if start < end:
+                    parts.append((start, bytes(write.data[start - write.start : end - write.start])))
+        return parts
 
     async def after_write(self, ino: int, handle: int, end: int) -> None:
         """Account for a write that ends at the file offset `end`. Call it before the reply, which raises the size."""

@@ -41,6 +41,7 @@ from curve_storage.fs.metadata.ops import (
     write_budgets,
 )
 from curve_storage.fs.metadata.partition import (
+    BYPASS_ALL_LEASES,
     KeyReader,
     LeaseConflictError,
     Partition,
@@ -138,12 +139,22 @@ def execute(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
             "the mount has ended or was released", where=f"mount {header.session:x}", todo="Mount the file system again"
         )
     reply = execute_in(partition, query)
+    if isinstance(query, (GetInode, GetSlices)) and query.no_recall:
+        return reply if reply.leased is None else _execute_despite_lease(stored, header, query)
     # Maintenance works on the committed content, and need not recall a delegation.
     if not (session.is_maintenance or isinstance(query, PeekInode)):
         try:
             delegations.check_reply(reply, header.session)
         except LeaseConflictError as error:
             return error_reply(query, error)
+    return reply
+
+
+def _execute_despite_lease(stored: KeyReader, header: RequestHeader, query: Query) -> Reply:
+    """Answer a query about an inode that another mount has leased from its committed state."""
+    reply = execute_in(Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_ALL_LEASES), query)
+    if isinstance(reply, InodeReply):
+        reply.is_leased_elsewhere = True
     return reply
 
 

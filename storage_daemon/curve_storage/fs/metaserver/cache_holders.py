@@ -221,7 +221,7 @@ class CacheHolders:
 
         The reply waits until each of them has acknowledged this, or until its cached copy has expired.
         """
-        change = Change(outcome)
+        change = Change(command, outcome)
         now = self._now()
         sender = header.session
         self._record_holds_of_sender(header, command, outcome, change)
@@ -422,6 +422,7 @@ class CacheHolders:
                 continue
             reply.attributes += invalidation.change.inos
             reply.names += invalidation.change.names
+            reply.ranges += invalidation.change.ranges
             reply.number = invalidation.number
             if len(reply.attributes) >= _MAX_INODES_PER_POLL:
                 break

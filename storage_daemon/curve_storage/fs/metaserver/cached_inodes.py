@@ -16,6 +16,11 @@ from typing import Final
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.commands import CommandOutcome
 from curve_storage.fs.metadata.partition import decode_inode
+from curve_storage.fs.protocol.model import MAX_INT64
+from curve_storage.fs.protocol.requests.attributes import SetAttributes
+from curve_storage.fs.protocol.requests.codec import Command
+from curve_storage.fs.protocol.requests.invalidations import ChangedRange
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, Write
 
 MAX_HELD_INODES: Final = 32768
 """A mount that receives more inodes than this between two calls of `CachedInodes.age` counts as holding all inodes."""
@@ -29,7 +34,8 @@ class Change:
         names: The inodes whose cached names are stale.
     """
 
-    def __init__(self, outcome: CommandOutcome) -> None:
+    def __init__(self, command: Command, outcome: CommandOutcome) -> None:
+        self._command = command
         # The new record of each changed inode, or None if it was deleted. A key has 8 bytes of partition prefix and
         # the letter for its kind, followed here by the inode number.
         self._encoded = {
@@ -37,6 +43,23 @@ class Change:
         }
         self.inos = self._encoded.keys()
         self.names = outcome.stale_names
+
+    @cached_property
+    def ranges(self) -> list[ChangedRange]:
+        """The range of a file's content that has changed, if there is one."""
+        match self._command:
+            case Write(ino=ino, slices=slices) if slices:
+                return [ChangedRange(ino, min(each.offset for each in slices), max(each.end for each in slices))]
+            case Append(ino=ino, slices=slices) if (encoded := self._encoded.get(ino)) is not None:
+                size = decode_inode(encoded).size
+                return [ChangedRange(ino, size - sum(each.length for each in slices), size)]
+            case Allocate(ino=ino, offset=offset, length=length):
+                return [ChangedRange(ino, offset, min(offset + length, MAX_INT64))]
+            # The last byte is included, because a mount needs its page in order to raise the size in the kernel.
+            case SetAttributes(ino=ino, size=int(size)):
+                return [ChangedRange(ino, max(0, size - 1), MAX_INT64)]
+            case _:
+                return []
 
     @cached_property
     def quota_dirs(self) -> dict[int, int]:

@@ -26,8 +26,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.handle_bits import bypasses_cache, may_write
+from curve_storage.fs.client.handle_bits import bypasses_cache, may_write, uses_page_cache
 from curve_storage.fs.client.locks import LockManager
+from curve_storage.fs.client.page_cache import overlay
 from curve_storage.fs.mount import privileges, replies
 from curve_storage.fs.mount.directory_statistics import DirectoryStatistics
 from curve_storage.fs.mount.kernel_cache import KernelCache
@@ -205,7 +206,11 @@ class FilesystemOperations(Operations):
             if not or_open:
                 raise
             raise _error(errno.ESTALE) from None
-        # Only an existing file, which another mount has just created, can have a size here.
+        # While the reply was on its way, the mount could not tell that an invalidation was for this file.
+        if not (inode.delegated_to or self._cache.is_current(caching.since)):
+            with self._files.using(inode.ino):
+                inode = await self._files.query_inode(inode.ino, GetInode(inode.ino))
+        # Only a file that another mount has just created or written can have a size here.
         if inode.size and flags & os.O_TRUNC:
             await privileges.before_write(self._files, inode.ino, keeps_setid=not open_flags & abi.OPEN_KILL_SUIDGID)
             truncation = SetAttributes(inode.ino, self._files.now(), size=0)
@@ -292,7 +297,8 @@ class FilesystemOperations(Operations):
         if body and body[0] & _GETATTR_FH and (spared := self._files.pages.spare_pages(ino)) is not None:
             return replies.attributes(spared, 0.0)
         # An inode that another mount keeps changing is not cached for a while, so that those changes need not wait.
-        may_cache = self._cache.may_cache_getattr(ino)
+        # Those of an open file wait in any case.
+        may_cache = ino in self._files.handles.by_inode or self._cache.may_cache_getattr(ino)
         inode = await self._files.query_inode(ino, GetInode(ino, uncached=not may_cache))
         if inode.is_directory:
             await self._moved.before_attributes(request.pid, inode)
@@ -337,12 +343,18 @@ class FilesystemOperations(Operations):
 
     async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
-        handle, keep_pages = await self._files.open(request.fuse_request_id, ino, flags, self._cache.recent_size(ino))
+        handle, keep_pages = await self._files.open(
+            request.fuse_request_id, ino, flags, self._cache.recent_size(ino), self._cache.cached_size(ino)
+        )
         return _encode_open_reply(handle, flags, keep_pages=keep_pages)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
-        self._files.pages.on_used(inode, handle)
-        return await self._files.read(inode, offset, size, request.flags)
+        pages = self._files.pages
+        pages.on_used(inode, handle)
+        written = pages.unanswered_data(inode, handle, offset, size)
+        data = await self._files.read(inode, offset, size, request.flags)
+        written += pages.unanswered_data(inode, handle, offset, size)
+        return overlay(data, offset, written) if written else data
 
     async def write(self, request: Request, inode: int, handle: int, offset: int, data: memoryview) -> int:
         # Unlike other writes, an append that the previous process has staged must not be made a second time.
@@ -355,9 +367,11 @@ class FilesystemOperations(Operations):
         # 4. The second copy is committed, which undoes the other mount's newer write.
         flags = request.flags | os.O_DIRECT if request.resent else request.flags
         # WRITE_CACHE marks the writeback of a memory mapping's dirty pages, as opposed to a write(2).
-        if request.write_flags & abi.WRITE_CACHE:
-            await self._files.write_back(request.fuse_request_id, inode, offset, data, flags)
-        else:
+        is_write_back = bool(request.write_flags & abi.WRITE_CACHE)
+        with self._files.pages.writing(inode, offset, data, is_cached=is_write_back or uses_page_cache(handle)):
+            if is_write_back:
+                await self._files.write_back(request.fuse_request_id, inode, offset, data, flags)
+                return len(data)
             keeps_setid = not request.write_flags & abi.WRITE_KILL_SUIDGID
             await privileges.before_write(self._files, inode, keeps_setid=keeps_setid)
             try:

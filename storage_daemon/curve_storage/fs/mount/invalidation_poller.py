@@ -29,7 +29,12 @@ from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.protocol.model import INO_BITS
-from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS, InvalidationsReply, WatchInvalidations
+from curve_storage.fs.protocol.requests.invalidations import (
+    HOLD_SECONDS,
+    ChangedRange,
+    InvalidationsReply,
+    WatchInvalidations,
+)
 from curve_storage.telemetry import logs
 
 _SLOW_INVALIDATION_SECONDS: Final = 0.05
@@ -97,8 +102,9 @@ class InvalidationPoller:
         late_inos = self._cache.late_inodes(partition_ino)
         partition = partition_ino >> INO_BITS
         # A new data process polls before it can reach the kernel. It revalidates the open files when it reports them.
-        handles = self._files.handles.by_inode if self._files.has_kernel else {}
-        open_inos = {ino for ino in handles if ino >> INO_BITS == partition}
+        # A file counts as open from the start of the open, so that it cannot be delegated before that has returned.
+        files = self._files.files if self._files.has_kernel else {}
+        open_inos = {ino for ino in files if ino >> INO_BITS == partition}
         may_be_cached = bool(late_inos or open_inos) or self._now() < self._watch_until[partition_ino]
         # The leader should also hear that the last file has been closed.
         if not (may_be_cached or state.tasks or state.open_inos):
@@ -161,15 +167,15 @@ class InvalidationPoller:
         if reply.has_gap and reply.open_list:
             suspects |= open_inos
         if suspects:
-            started[self._files.start(self._revalidate(suspects))] = suspects
+            started[self._files.start(self._revalidate(suspects, reply.ranges))] = suspects
         return started
 
-    async def _revalidate(self, remaining: set[int]) -> None:
+    async def _revalidate(self, remaining: set[int], ranges: list[ChangedRange]) -> None:
         queue = iter(sorted(remaining))
 
         async def work() -> None:
             for ino in queue:
-                await self._files.revalidate(ino)
+                await self._files.revalidate(ino, [each for each in ranges if each.ino == ino])
                 remaining.discard(ino)
 
         await gather_or_cancel([work() for _ in range(min(len(remaining), _MAX_CONCURRENT_REVALIDATIONS))])

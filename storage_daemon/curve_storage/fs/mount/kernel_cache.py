@@ -35,7 +35,7 @@ from curve_storage.fs.protocol.requests.invalidations import CACHE_SECONDS, HOLD
 from curve_storage.fuse.request import Request
 
 UNCACHED_REPLIES: Final = 64
-"""The number of GETATTR replies for an inode that are not cached after it was invalidated.
+"""The number of GETATTR replies that are not cached after an inode was invalidated, unless it is an open file.
 
 If another mount keeps changing the inode, its further changes then need not wait for this one.
 """
@@ -172,6 +172,11 @@ class KernelCache:
         """Return the file size that the kernel has last received, or 0 if that is not known."""
         sent = self._inodes.get(ino)
         return 0 if sent is None else sent.size
+
+    def cached_size(self, ino: int) -> int:
+        """Return the file size that the kernel has cached, or 0 if an invalidation may have made it discard that."""
+        sent = self._inodes.get(ino)
+        return sent.size if sent is not None and sent.was_cacheable else 0
 
     def has_no_xattrs(self, ino: int) -> bool:
         """Return whether an inode is known to have no extended attributes. `ls -l` asks for those of every entry."""

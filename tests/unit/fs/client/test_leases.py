@@ -56,6 +56,20 @@ async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_othe
     assert (await other.behind.query(work, GetSlices(nodes[7], 0))).slices[0][1].data == b"seven"
 
 
+async def test_file_that_is_older_than_its_lease_is_read_without_a_recall_and_not_written_locally(mount: Mount) -> None:
+    """Another mount may have it open, and would get no invalidation for a write that is only in the journal."""
+    one = await mount(1)
+    other = await mount(2, take_leases=False)
+    work = await one.busy_in(b"a")
+    ino = await other.make(work, b"empty")
+    one.behind._acquirer.policy.should_acquire = lambda *_: True
+    await one.do(work, Rename(work, b"empty", work, b"log", 1, False, False))
+    reply = await other.behind.query(ino, GetSlices(ino, 0, no_recall=True))
+    assert reply.is_leased_elsewhere and one.behind._leases.find(ino) is not None
+    await one.write(ino, b"new")
+    assert (await other.behind.query(ino, GetSlices(ino, 0, no_recall=True))).inode.size == 3
+
+
 @pytest.mark.parametrize("rejected", [False, True])
 async def test_space_usage_includes_all_entries_of_a_batch_or_none(mount: Mount, world: Any, rejected: bool) -> None:
     one = await mount(1)

@@ -14,7 +14,7 @@ import pytest
 from curve_storage.clock import ManualClock
 from curve_storage.fs.metaserver import cached_inodes, state_machine
 from curve_storage.fs.metaserver.state_machine import ReplicaContext
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes
 from curve_storage.fs.protocol.requests.base import RequestHeader, encode
 from curve_storage.fs.protocol.requests.codec import Command, Query
@@ -22,6 +22,7 @@ from curve_storage.fs.protocol.requests.directories import CreateInode, ListDire
 from curve_storage.fs.protocol.requests.invalidations import (
     HOLD_SECONDS,
     MAX_WAIT_SECONDS,
+    ChangedRange,
     InvalidationsReply,
     WatchInvalidations,
 )
@@ -30,6 +31,7 @@ from curve_storage.fs.protocol.requests.partitions import FormatPartition
 from curve_storage.fs.protocol.requests.quotas import CreateQuotaDirectory, DeleteQuotaDirectory
 from curve_storage.fs.protocol.requests.read_leases import AcquireReadLease, ReleaseReadLease, read_range_of
 from curve_storage.fs.protocol.requests.sessions import EndSession, RenewMaintenance, RenewSession
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, Write
 from tests.unit.fs.metaserver.conftest import KEEP, Replica
 
 WRITER = 1
@@ -323,3 +325,19 @@ def test_delayed_poll_does_not_remove_a_file_that_was_opened_since(leader: Leade
     leader.poll(first.term, open_list=first.open_list, open_inos=[leader.file])
     leader.poll(first.term, open_list=first.open_list, open_inos=[])
     assert not leader.chmod()
+
+
+def test_invalidation_says_where_the_content_has_changed(leader: Leader) -> None:
+    ino = leader.file
+    commands: list[Command] = [
+        Write(ino, [Slice(10, 2, None, b"ab")], 2),
+        Append(ino, [Slice(0, 3, None, b"cde")], 2),
+        Allocate(ino, 4, 4, True, True, 2),
+        SetAttributes(ino, 2, size=7),
+        SetAttributes(ino, 2, 0o600),
+    ]
+    leader.read(GetInode(ino))
+    for command in commands:
+        leader.send(command)
+    expected = [(10, 12), (12, 15), (4, 8), (6, MAX_INT64)]
+    assert leader.acknowledge().ranges == [ChangedRange(ino, start, end) for start, end in expected]

@@ -8,6 +8,9 @@ A *slice* is a written range of the file, and has a sequence number that grows w
 inode say what has happened since slices were cached: `version` grows with every change of the content, `truncations`
 when slices are removed, and `layout` when a *compaction* replaces slices with others that have the same content.
 Each chunk also has a layout of its own, so that the compaction of one chunk does not reload the others.
+
+Once the inode is known, a read waits for no other mount. It keeps pages locked in the kernel, and another mount's
+change may be waiting for those to be dropped. Delegations are recalled earlier, when the inode is fetched.
 """
 
 from __future__ import annotations
@@ -129,10 +132,11 @@ class ContentReader:
             self._chunks[0] = _ChunkSlices()
             self._chunks[0].add_page(first_page)
 
-    async def refresh(self) -> Inode:
-        """Fetch the inode from the metadata client and return the newest known copy."""
+    async def refresh(self, *, no_recall: bool = False) -> Inode:
+        """Fetch the inode from the metadata client and return the newest known copy. See `GetInode` for `no_recall`."""
         # `uncached` tells the metaserver that the kernel will not cache this reply.
-        return self.update_inode((await self._metadata.query(self.ino, GetInode(self.ino, uncached=True))).inode)
+        query = GetInode(self.ino, uncached=True, no_recall=no_recall)
+        return self.update_inode((await self._metadata.query(self.ino, query)).inode)
 
     async def get_inode(self) -> Inode:
         """Return the known inode, fetching it if there is none yet."""
@@ -149,7 +153,7 @@ class ContentReader:
             # The cached slice may have been overwritten or compacted, and its object garbage collected since.
             except NotFound as error:
                 missing = error
-            after = await self.refresh()
+            after = await self.refresh(no_recall=True)
             # If the file has not changed, the object should still exist. Otherwise try again with the new slices.
             if (after.version, after.layout) == (before.version, before.layout):
                 raise Corruption(
@@ -223,7 +227,8 @@ class ContentReader:
             return chunk.extents
         async with chunk.loading:
             while chunk.version < known.version or chunk.layout < known.layout:
-                reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.last_seq))
+                query = GetSlices(self.ino, chunk_index, chunk.last_seq, no_recall=True)
+                reply = await self._metadata.query(self.ino, query)
                 self.update_inode(reply.inode)
                 chunk.add_page(reply)
                 if 0 <= chunk.version < known.version:

@@ -23,7 +23,7 @@ import asyncio
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container
 from typing import Final
 
@@ -165,10 +165,6 @@ class MetadataClient(ABC):
     def watch_partition(self, ino: int) -> None:
         """Make sure that the mount polls the partition of an inode for invalidations, if it has a kernel."""
 
-    @abstractmethod
-    def is_waiting_for_lease(self, ino: int) -> bool:
-        """Return whether a request is waiting for another mount to return its lease or delegation of an inode."""
-
     def can_journal_data(self, ino: int, length: int) -> bool:
         """Return whether a write with slices of up to `length` bytes can go into the local journal with its data.
 
@@ -269,8 +265,6 @@ class RemoteMetadataClient(MetadataClient):
         self._stall = stall
         self.registration: BaseCommand[RenewReply] | None = None
         self._used: set[int] = set()
-        self._awaited_inos: Counter[int] = Counter()
-        """The number of requests that wait for another mount's lease on each inode."""
         self._groups: dict[int, int] = {}
         """The Raft group of each partition in which the session has started, by partition number."""
         self._sequences: defaultdict[int, SequenceAllocator] = defaultdict(SequenceAllocator)
@@ -380,7 +374,6 @@ class RemoteMetadataClient(MetadataClient):
         delay = 0.002
         # Only the pauses count, so that an outage of the metaservers does not use up the holder's time.
         waited = 0.0
-        self._awaited_inos[leased.ino] += 1
         try:
             while await self._recall(ino, leased, is_overdue=waited >= MAX_RECALL_SECONDS):
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
@@ -390,9 +383,6 @@ class RemoteMetadataClient(MetadataClient):
                     clock_advanced_at = self.clock.monotonic()
                     await self._advance_partition_clock(ino)
         finally:
-            self._awaited_inos[leased.ino] -= 1
-            if not self._awaited_inos[leased.ino]:
-                del self._awaited_inos[leased.ino]
             self._stall.done(key)
 
     async def _recall(self, ino: int, leased: LeaseConflict, *, is_overdue: bool) -> bool:
@@ -408,9 +398,6 @@ class RemoteMetadataClient(MetadataClient):
             await self.execute(ino, RevokeDelegation(leased.ino, leased.session, force=is_overdue))
             return False
         return reply.still_held
-
-    def is_waiting_for_lease(self, ino: int) -> bool:
-        return ino in self._awaited_inos
 
     async def _advance_partition_clock(self, ino: int) -> None:
         """Send a command that changes nothing. If no mount is active, a failed mount's lease expires only this way."""

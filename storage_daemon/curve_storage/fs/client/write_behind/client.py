@@ -118,9 +118,6 @@ class WriteBehindClient(MetadataClient):
     def watch_partition(self, ino: int) -> None:
         self.remote.watch_partition(ino)
 
-    def is_waiting_for_lease(self, ino: int) -> bool:
-        return self.remote.is_waiting_for_lease(ino)
-
     def open_journals(self, directory: Path, uploader: SmallFileUploader | None, *, take_leases: bool) -> None:
         """Enable write-behind. From now on, the requests to each partition wait for its `start_recovery`.
 
@@ -201,7 +198,7 @@ class WriteBehindClient(MetadataClient):
                 # A `Lookup` has found the name, but its inode is not in this lease. `GetInode` has the same reply type.
                 return cast(ReplyT, await self.query(missing_ino, GetInode(missing_ino), expected=expected))
             else:
-                # The file had content before it was leased, and only the metaserver knows where that is stored.
+                # The file is older than the lease, and only the metaserver knows where its content is stored.
                 break
         return None
 

@@ -228,8 +228,8 @@ class HeldLease:
             if command.name is None or not ino_pool.next:
                 return None
             command = replace(command, ino=ino_pool.next)
-        # A change of content examines the file's slices, so the local copy must have all of them. A file that had some
-        # before it was leased may also be open on another mount, in which case the leader refuses a delegation.
+        # A change of content examines the file's slices, so the local copy must have all of them. A file that is older
+        # than the lease may also be open on another mount, which must then get an invalidation for each change.
         elif (journaled.changes_content(command) or isinstance(command, AcquireDelegation)) and (
             not leased_inode.complete or len(leased_inode.keys) > _MAX_KEYS_PER_INODE
         ):

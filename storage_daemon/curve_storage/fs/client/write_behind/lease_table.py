@@ -100,8 +100,7 @@ class LeaseTable:
             replied = place.inode
             if replied is None:
                 continue
-            # This can only be a lease of this mount. Another mount's would have caused a conflict instead of a reply.
-            if replied.lease:
+            if replied.lease and not reply.is_leased_elsewhere:
                 current = self._local_copy_of(replied)
                 # The slices of an older version of the content must not be returned with the newer inode.
                 if current is None or (with_slices and current.version != replied.version):

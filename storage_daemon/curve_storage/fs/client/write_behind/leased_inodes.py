@@ -4,8 +4,8 @@ The copy is addressed by the metaserver's keys, so that the code in `fs.metadata
 
 A lease is a mount's temporary, exclusive right to change certain inodes locally. The copy of a leased inode has its
 attributes and all its extended attributes. A directory's existing entries are fetched when they are needed. A file's
-existing slices (the records of its written ranges) are never fetched, so they are known only if the file had none when
-it was leased.
+existing slices (the records of its written ranges) are never fetched, so they are known only if the file was created
+under the lease.
 
 A key consists of 8 bytes for the partition, a letter for its kind, 8 bytes for the inode number, and a rest, such as
 the name of a directory entry.
@@ -93,8 +93,8 @@ class LeasedInodes:
         leased_inode = LeasedInode(
             encode(inode),
             inode.ino if inode.is_directory else directory,
-            # These count a directory's entries, and the slices ever added to a file. If both are 0, nothing is unknown.
-            complete=not (inode.entries or inode.last_slice_seq),
+            # This also keeps writes to an empty file out of the journal. Another mount may have it open.
+            complete=not (inode.is_file or inode.entries),
         )
         start = self._prefix + keys.key(keys.XATTR, inode.ino)
         leased_inode.keys = {start + name: value for name, value in xattrs.items()}

@@ -84,10 +84,17 @@ class SetXattr(BaseCommand[InodeReply], tag=11):
 
 
 class GetInode(BaseQuery[InodeReply], tag=65):
-    """Return an inode by its number. `uncached` means that the mount's kernel will not cache it."""
+    """Return an inode by its number.
+
+    Attributes:
+        uncached: The mount's kernel will not cache the reply.
+        no_recall: Return the committed inode, even if another mount has a write lease or a delegation for it. This is
+            for a mount that has the file open, and that the other mount may be waiting for.
+    """
 
     ino: Number
     uncached: bool = False
+    no_recall: bool = False
 
     # Exception: `kernel_caches` does not apply with `uncached`.
     traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=True)

@@ -96,9 +96,13 @@ class Reply(msgspec.Struct, omit_defaults=True):
 
 
 class InodeReply(Reply):
-    """The inode that a request has found or changed."""
+    """The inode that a request has found or changed.
+
+    `is_leased_elsewhere` means that its write lease is another mount's. Only a query with `no_recall` returns those.
+    """
 
     inode: Inode | None = None
+    is_leased_elsewhere: bool = False
 
 
 ReplyT = TypeVar("ReplyT", bound=Reply)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
+
 from curve_storage.fs.protocol.model import Number
 from curve_storage.fs.protocol.requests.base import BaseQuery, Reply
 from curve_storage.fs.protocol.requests.traits import (
@@ -18,6 +20,14 @@ MAX_WAIT_SECONDS: Final = 30.0
 """Seconds for which a change waits for a mount that keeps reporting an unfinished invalidation."""
 
 
+class ChangedRange(msgspec.Struct, array_like=True, frozen=True):
+    """The bytes of a file, from the offset `start` up to `end`, that include all that a command has changed."""
+
+    ino: int
+    start: int
+    end: int
+
+
 class InvalidationsReply(Reply):
     """The inodes that a mount must invalidate in its kernel's cache.
 
@@ -28,6 +38,7 @@ class InvalidationsReply(Reply):
         open_list: The number that the leader has given to the mount's list of open files, or 0 if it has no such list.
         has_gap: Whether the mount may have missed a change of an open file since its previous poll.
         recalled: The files whose delegations other mounts are waiting for.
+        ranges: Where the content of the files in `attributes` has changed.
     """
 
     attributes: list[int] = []
@@ -37,6 +48,7 @@ class InvalidationsReply(Reply):
     open_list: int = 0
     has_gap: bool = False
     recalled: list[int] = []
+    ranges: list[ChangedRange] = []
 
 
 class WatchInvalidations(BaseQuery[InvalidationsReply], tag=96):

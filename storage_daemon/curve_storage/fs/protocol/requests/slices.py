@@ -153,12 +153,16 @@ class SetWriteError(BaseCommand[InodeReply], tag=28):
 
 
 class GetSlices(BaseQuery[SlicesReply], tag=68):
-    """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first."""
+    """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first.
+
+    `no_recall` is as in `GetInode`.
+    """
 
     ino: Number
     chunk: Number
     after: Number = 0
     find_shared: bool = False
+    no_recall: bool = False
 
     # A small file is opened with this query, and the kernel then caches its pages.
     traits = QueryTraits(privileged=False, local_copy=True, read_cache=True, kernel_caches=True)
