@@ -184,7 +184,6 @@ EDITS = (
     Edit("etcd.endpoints", [], why="the same as none"),
     Edit("encryption", {"secretName": "keys"}, why=f"the MDS and {BACKUP}"),
     Edit("backup", {"metadata": {"intervalSeconds": 600, "keep": 3}, "s3": TO_S3}, why=BACKUP),
-    Edit("backup.s3", TO_S3, "backup requires encryption.secretName"),
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),
     Edit("etcd.volumeClaim.storageClassName", "fast", "etcd.volumeClaim cannot change"),
     Edit("etcd.peerPort", 2390, "etcd.peerPort cannot change"),

@@ -74,6 +74,12 @@ def test_edits_of_a_healthy_cluster_are_refused_or_safe(kubernetes: ControlPlane
     assert not wrong, "\n".join(wrong)
 
 
+def test_backup_target_cannot_lose_its_keyring(kubernetes: ControlPlane) -> None:
+    target = {**BASE, "backup": {"s3": {"bucket": "b"}}}
+    healthy(kubernetes, {"keyring": {**target, "encryption": {"secretName": "keys"}}})
+    assert "backup requires encryption.secretName" in refusals(kubernetes, {"keyring": target})["keyring"]
+
+
 def with_endpoints(*endpoints: str) -> dict[str, Any]:
     return {**BASE, "etcd": {"endpoints": list(endpoints)}}
 
