@@ -18,6 +18,7 @@ class MemoryBucket:
         requests: The number of requests, by method.
         refused: The methods that always fail, as with credentials that do not allow them.
         hidden: The starts of names that listings leave out.
+        withheld: The starts of names that downloads do not find.
         failures: The share of requests that fail, before or after taking effect.
         lies: The share of requests that report success with a wrong result, or without any effect.
     """
@@ -30,6 +31,7 @@ class MemoryBucket:
         self.downloaded = 0
         self.refused: set[str] = set()
         self.hidden: tuple[str, ...] = ()
+        self.withheld: tuple[str, ...] = ()
         self.full = False
         self.failures = self.lies = 0.0
         self._rng = rng or random.Random(0)
@@ -59,7 +61,7 @@ class MemoryBucket:
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         lies = await self._begin("get")
-        if name not in self.objects or (lies and self._rng.random() < 0.3):
+        if name not in self.objects or name.startswith(self.withheld) or (lies and self._rng.random() < 0.3):
             raise NotFound("there is no such object", where=name)
         if lies and self._rng.random() < 0.5:
             name = self._rng.choice(sorted(self.objects))

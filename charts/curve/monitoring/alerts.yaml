@@ -252,6 +252,14 @@ groups:
     annotations:
       summary: Objects of backups are missing or damaged.
       runbook_url: docs/troubleshooting/runbooks.md#curvebackupdamaged
+  - alert: CurveBackupLimitReached
+    expr: max by (curve_cluster, namespace) (curve_snapshotclone_namespace_over_limit) == 1
+    for: 1h
+    labels:
+      severity: warning
+    annotations:
+      summary: A namespace uses too much of the backup target.
+      runbook_url: docs/troubleshooting/runbooks.md#curvebackuplimitreached
   - alert: CurveBackupCollectorFailing
     expr: sum by (curve_cluster) (increase(curve_snapshotclone_collector_errors_total[60h])) > 1.5
     for: 1h

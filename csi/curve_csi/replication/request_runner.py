@@ -121,7 +121,7 @@ class RequestRunner:
         else:
             kind = "final" if is_final else "diverged"
             create = backups_pb2.CreateBackupRequest(
-                directory=observed.find_directory(name), name=f"{kind}-{request.id}"
+                directory=observed.find_directory(name), name=f"{kind}-{request.id}", ignore_limit=True
             )
             # `kubectl curve restore` finds the backups of a PVC by these labels. Other backups do not get them, because
             # it would take their abandoned files for the newest ones.

@@ -400,12 +400,24 @@ CurveBackupDamaged:
   summary: Objects of backups are missing or damaged.
   meaning: >-
     A backup, a restore or the daily verification has found damage in the backup target. Each daily pass finds it again
-    for as long as a backup uses the object.
+    for as long as a backup uses the object. A backup that has vanished although Curve did not delete it counts too.
   impact: The backups that use those objects may be restorable only in part.
-  diagnosis: The service's log names the objects, and `curve backup verify` tells whether a backup uses one.
+  diagnosis: >-
+    `curve doctor` names the backups, and the service's log the objects. `curve backup verify` tells whether a backup
+    uses one.
   remedy: >-
     Find out what has changed the store. Then [make new backups](../how-to/manage-backups.md#find-and-repair-damage),
     which upload the affected data again, and recover the objects or delete the backups that use them.
+
+CurveBackupLimitReached:
+  expr: max by (curve_cluster, namespace) (curve_snapshotclone_namespace_over_limit) == 1
+  for: 1h
+  severity: warning
+  summary: A namespace uses too much of the backup target.
+  meaning: Its backups take more than `namespace_limit` times the size of its PVCs, by default ten times.
+  impact: Each of its PVCs gets only one backup a day, which is deleted after 30 days at the latest.
+  diagnosis: "`curve backup list --label csi.namespace=NAMESPACE` shows its backups."
+  remedy: Delete backups that are not needed, or [raise the limit](../how-to/manage-backups.md#limit-each-namespace).
 
 CurveBackupCollectorFailing:
   expr: sum by (curve_cluster) (increase(curve_snapshotclone_collector_errors_total[60h])) > 1.5

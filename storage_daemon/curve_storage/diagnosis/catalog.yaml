@@ -516,6 +516,10 @@ volume_lacks_blocks:
   summary: A volume has zeros in place of blocks that could not be read from the volume of which it is a copy.
   remedy: Check or repair the data in those bytes, and then run `curve volume label PATH snapshotclone.lost=`.
   runbook: how-to/manage-backups.md#bad-blocks-in-a-volume
+backup_damaged:
+  summary: Backups have vanished from the backup target, or have lost data there.
+  remedy: Find out what has changed the store. Recover the objects, or make a new backup and delete the damaged ones.
+  runbook: CurveBackupDamaged
 metadata_backup_failed:
   summary: The latest backup of the cluster's metadata has failed.
   explains: [backup_stale]

@@ -300,7 +300,9 @@ class S3Store:
     async def listing(self, after: str, directory: str = "") -> list[tuple[str, int]]:
         with translating_errors(self.where):
             async for found in obstore.list(self._client(), directory or None, offset=after or None, chunk_size=1000):
-                return [(each["path"], each["size"]) for each in found]
+                # With versioning, some servers include names that do not follow `after`.
+                if page := [(each["path"], each["size"]) for each in found if each["path"] > after]:
+                    return page
         return []
 
     async def space(self) -> None:

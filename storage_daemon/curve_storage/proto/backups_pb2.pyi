@@ -347,6 +347,7 @@ class CreateBackupRequest(_message.Message):
     DIRECTORY_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     RESERVED_FIELD_NUMBER: _builtins.int
+    IGNORE_LIMIT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique per volume. A repeated call returns the same backup, unless that has failed."""
     sn: _builtins.int
@@ -361,6 +362,8 @@ class CreateBackupRequest(_message.Message):
     """The name of an existing snapshot of `directory`. If empty, a temporary one is taken."""
     reserved: _builtins.bool
     """If a snapshot of `volume` was reserved under the name "snapshotclone-for-<name>", use it as the temporary one."""
+    ignore_limit: _builtins.bool
+    """Make it even if the namespace in its label `csi.namespace` is over its limit, as a switch of sites must."""
     @_builtins.property
     def volume(self) -> _mds_pb2.VolumeRef: ...
     @_builtins.property
@@ -376,10 +379,11 @@ class CreateBackupRequest(_message.Message):
         directory: _builtins.str = ...,
         snapshot: _builtins.str = ...,
         reserved: _builtins.bool = ...,
+        ignore_limit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "full", b"full", "labels", b"labels", "name", b"name", "reserved", b"reserved", "sn", b"sn", "snapshot", b"snapshot", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "full", b"full", "ignore_limit", b"ignore_limit", "labels", b"labels", "name", b"name", "reserved", b"reserved", "sn", b"sn", "snapshot", b"snapshot", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -794,10 +798,13 @@ class BackupStatus(_message.Message):
     STORE_FIELD_NUMBER: _builtins.int
     METADATA_MS_FIELD_NUMBER: _builtins.int
     METADATA_ERROR_FIELD_NUMBER: _builtins.int
+    DAMAGED_BACKUPS_FIELD_NUMBER: _builtins.int
     store: _builtins.str
     """The location of the backups. Empty if the service has no store."""
     metadata_ms: _builtins.int
     """When the newest metadata backup was taken. 0 if none is known."""
+    damaged_backups: _builtins.int
+    """The backups that are known to have vanished, or to have lost data."""
     @_builtins.property
     def metadata_error(self) -> Global___Error:
         """Set while metadata backups fail."""
@@ -808,10 +815,11 @@ class BackupStatus(_message.Message):
         store: _builtins.str = ...,
         metadata_ms: _builtins.int = ...,
         metadata_error: Global___Error | None = ...,
+        damaged_backups: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["metadata_error", b"metadata_error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata_error", b"metadata_error", "metadata_ms", b"metadata_ms", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["damaged_backups", b"damaged_backups", "metadata_error", b"metadata_error", "metadata_ms", b"metadata_ms", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -98,6 +98,12 @@ class SnapshotCloneConfig(ConfigModel):
     verified_bytes_per_day: Size = Field(
         default=100 * GiB, ge=MiB, description="Limit on the backup data that each pass of the collector verifies"
     )
+    namespace_limit: float = Field(
+        default=10.0,
+        ge=0,
+        description="A namespace whose backups take more than this many times the size of its PVCs gets only one "
+        "backup of each PVC a day; 0 for no limit",
+    )
     metadata: MetadataConfig = Field(default=MetadataConfig(), description="The backups of the cluster's metadata")
     rest: RestConfig | None = None
     bytes_per_second: Size = Field(

@@ -32,6 +32,7 @@ from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone.api.rest_server import RestServer
 from curve_storage.snapshotclone.api.service import BackupsService, ReplicationsService, TransfersService
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.snapshotclone.maintenance import missing_backups
 from curve_storage.snapshotclone.maintenance.collector import Collector
 from curve_storage.snapshotclone.maintenance.metadata_schedule import MetadataSchedule
 from curve_storage.snapshotclone.metrics import BackupMetrics
@@ -184,6 +185,10 @@ class SnapshotCloneDaemon:
                 background.spawn(backup_metrics.run())
                 background.spawn(Collector(context).run())
                 background.spawn(self._resume_restores(manager))
+                background.spawn(self._maintain_holds(context))
+                background.spawn(self._check_backups(context))
+                exported.append(manager.namespace_limit)
+                background.spawn(manager.namespace_limit.run())
             if schedule is not None:
                 exported.append(schedule)
                 background.spawn(schedule.run())
@@ -219,6 +224,24 @@ class SnapshotCloneDaemon:
             interval=_RESUME_SECONDS,
             log=log,
             failure="failed to look for unfinished instant restores; will retry",
+        )
+
+    async def _maintain_holds(self, context: TermContext) -> None:
+        await repeat(
+            "restore holds",
+            context.holds.maintain,
+            interval=_RESUME_SECONDS,
+            log=log,
+            failure="failed to renew or delete the holds of restores; will retry",
+        )
+
+    async def _check_backups(self, context: TermContext) -> None:
+        await repeat(
+            "missing backups",
+            lambda: missing_backups.check_backups(context),
+            interval=missing_backups.CHECK_SECONDS,
+            log=log,
+            failure="failed to check that all backups exist; will retry",
         )
 
     async def _probe_store(self) -> None:

@@ -205,6 +205,11 @@ CurveBackupDamaged:
   - curve_snapshotclone_damaged_objects_total: 0 0 1
   quiet:
   - curve_snapshotclone_damaged_objects_total: 3 3 0 0
+CurveBackupLimitReached:
+  firing:
+  - curve_snapshotclone_namespace_over_limit: 1
+  quiet:
+  - curve_snapshotclone_namespace_over_limit: 0
 CurveBackupCollectorFailing:
   firing:
   - curve_snapshotclone_collector_errors_total: 0x9 1x9 2x9

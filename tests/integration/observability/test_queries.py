@@ -52,6 +52,7 @@ DECLARED_ONLY = {
     "curve_replication_point_bytes",
     "curve_replication_transferred_bytes_total",
     "curve_snapshotclone_files_total",
+    "curve_snapshotclone_namespace_over_limit",
     "curve_snapshotclone_rest_requests_total",
     "curve_snapshotclone_stopped_tasks_total",
     "curve_volume_local_fault",

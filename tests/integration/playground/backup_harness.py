@@ -151,7 +151,13 @@ class Site:
         table = TaskTable(etcd, fenced := FencedStore(etcd, election))
         await election.campaign()
         manager = Manager(
-            TermContext(config, cluster, table, Repository(store, timeout, config.read_sealer()), election.term)
+            TermContext(
+                config,
+                cluster,
+                table,
+                Repository(store, timeout, config.read_sealer(), missing_seconds=0),
+                election.term,
+            )
         )
         for close in (cluster.close, etcd.close, election.resign, manager.runner.close):
             stack.push_async_callback(close)

@@ -66,7 +66,7 @@ async def test_backups_are_shared_listed_restored_and_collected(
         await until(accepts_an_object)
         assert await service.repository.probe() is None
         for volume in volumes:
-            volume.fill(0, 1)
+            volume.fill(0, 1, 2)
         old = [await service.back_up(volume) for volume in volumes]
         service.restart()
         for volume in volumes:

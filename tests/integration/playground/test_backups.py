@@ -152,8 +152,8 @@ async def test_bad_object_is_named_is_never_restored_and_is_not_reused(site: Sit
     assert (await active.back_up("b")).source.uploaded_bytes > PIECE
     await active.delete("/db@a")
     await active.collect()
-    await site.check_backup(active, "/db@b", content)
     assert len(site.files()) == OBJECTS_PER_BACKUP
+    await site.check_backup(active, "/db@b", content)
 
 
 async def test_damaged_index_is_listed_and_protects_the_data_that_it_may_use(site: Site) -> None:

@@ -113,6 +113,9 @@ class BackupService:
     async def delete(self, backup: str) -> None:
         await self.finish((await self.manager.delete_backup(backup)).id)
 
+    async def delete_as_another_cluster(self, backup: str) -> None:
+        await Repository(self.store, 60, self.manager.context.repository.sealer).delete_index(backup)
+
     async def collect(self) -> None:
         """Run the two passes of the collector that delete unused data."""
         for _ in range(2):

@@ -47,7 +47,7 @@ class Store:
 
     def may_replace(self, name: str) -> bool:
         """Return whether an object may be written again with other data. Only some objects of backups may."""
-        return name.startswith("index/") or "/checkpoint-" in name or "/marks-" in name
+        return name.startswith("index/") or any(f"/{kind}-" in name for kind in ("checkpoint", "deleted", "marks"))
 
     async def prepare(self) -> None:
         await self._ask(lambda: None)

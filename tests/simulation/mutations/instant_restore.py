@@ -9,7 +9,9 @@ import pytest
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.mds.volumes.instant_restores import InstantRestores
-from tests.simulation.mutations.registry import INSTANT_RESTORE, mutation
+from curve_storage.snapshotclone.maintenance import series
+from curve_storage.snapshotclone.store.missing_objects import MissingObjects
+from tests.simulation.mutations.registry import INSTANT_RESTORE, RESTORE_INDEPENDENCE, mutation
 
 
 @mutation("Data from the backup replaces blocks that were written or discarded since", INSTANT_RESTORE, "crashes")
@@ -46,3 +48,18 @@ def fill_overwrites_merged_blocks(patch: pytest.MonkeyPatch) -> None:
 @mutation("A snapshot lacks the segments that its volume's restore has not reached", INSTANT_RESTORE, "snapshots")
 def snapshot_lacks_unallocated_segments(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(InstantRestores, "allocate_all", lambda *_: asyncio.sleep(0))
+
+
+@mutation("The collector deletes the data that a running restore needs", RESTORE_INDEPENDENCE, "deletion")
+def collector_ignores_holds(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(series, "_read_holds", lambda *_: asyncio.sleep(0))
+
+
+@mutation("A backup object counts as missing after one answer of the bucket", RESTORE_INDEPENDENCE, "empty")
+def first_not_found_is_believed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MissingObjects, "read", lambda self, name, request: request())
+
+
+@mutation("A backup object counts as missing although the bucket lists it", RESTORE_INDEPENDENCE, "listed")
+def listed_object_is_missing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MissingObjects, "check_unlisted", lambda *_: asyncio.sleep(0))

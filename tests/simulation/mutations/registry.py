@@ -33,6 +33,7 @@ NEAREST_READS = "reads from the nearest replica"
 BATCHED_APPENDS = "batches for the slower follower"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 INSTANT_RESTORE = "instant restore"
+RESTORE_INDEPENDENCE = "restores from a changing bucket"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
 

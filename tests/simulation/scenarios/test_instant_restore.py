@@ -416,6 +416,7 @@ async def test_late_requests_of_a_deposed_instance_change_nothing(admin: Adminis
 @simulated
 async def test_one_garbled_reply_for_the_index_fails_no_read(admin: Administrator) -> None:
     service, backup, _ = await paused_restore(admin)
+    del service.store.objects[service.names("restore")[0]]
     get = service.store.get
     garbled = []
 
@@ -450,11 +451,12 @@ async def lose_index(is_deleted: bool, admin: Administrator) -> None:
     service, backup, task = await paused_restore(admin)
     await admin.write("/new", "w...")
     await service.runner.redirect(task.id, partial=True)
-    service.store.objects[f"index/{backup}"] = bytes(100)
-    if is_deleted:
-        del service.store.objects[f"index/{backup}"]
+    for name in (f"index/{backup}", *service.names("restore")):
+        service.store.objects[name] = bytes(100)
+        if is_deleted:
+            del service.store.objects[name]
     service.store.away = False
-    await asyncio.sleep(60)
+    await asyncio.sleep(120)
     # The loss that was accepted earlier was not that of the whole backup.
     assert f"{backup} /new --partial" in (await describe(admin)).restore.problem
     assert (await begin(service, backup, allow_loss=True)).id == task.id

@@ -28,6 +28,7 @@ from tests.simulation.mutations.registry import (
     OPEN_FILES,
     PAYLOAD_SCENARIOS,
     PAYLOADS,
+    RESTORE_INDEPENDENCE,
     SHARED_VOLUMES,
     SNAPSHOT_OPERATIONS,
     SNAPSHOTS,
@@ -46,6 +47,7 @@ from tests.simulation.scenarios import (
     test_object_servers,
     test_open_files,
     test_persistent_faults,
+    test_restore_independence,
     test_shared_volumes,
     test_snapshot_operations,
 )
@@ -115,6 +117,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_snapshot_operations.CHECKS[focus]()
     elif kind == INSTANT_RESTORE:
         test_instant_restore.CHECKS[focus]()
+    elif kind == RESTORE_INDEPENDENCE:
+        test_restore_independence.CHECKS[focus]()
     elif kind == FULL:
         test_full_file_system.test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints()
     else:

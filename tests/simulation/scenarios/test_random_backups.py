@@ -22,7 +22,7 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.snapshotclone.state.tasks import TargetVolume
-from curve_storage.snapshotclone.steps import backup_steps, packs, uploader
+from curve_storage.snapshotclone.steps import packs, parent_check, uploader
 from curve_storage.snapshotclone.steps.background_copy import DAMAGE_RETRY_SECONDS
 from curve_storage.snapshotclone.steps.piece_restorer import Losses, PieceRestorer
 from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format
@@ -146,7 +146,7 @@ class Run:
         for backup in complete:
             await self._check(backup)
         # Whatever was damaged, new backups find it and can be restored again.
-        with patch.object(backup_steps, "SAMPLE_BYTES", MiB):
+        with patch.object(parent_check, "SAMPLE_BYTES", MiB):
             for _ in range(2):
                 backup_id = await self.back_up()
                 assert backup_id and await self._check(await self.service.manager.catalog.find(backup_id))
@@ -390,8 +390,8 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each piece its own pack, and let damage last."""
     monkeypatch.setattr(packs, "PACK_BYTES", 1)
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0.1)
-    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 1)
-    monkeypatch.setattr(backup_steps, "_MAX_SAMPLED_PACKS", 1000)
+    monkeypatch.setattr(parent_check, "SAMPLE_BYTES", 1)
+    monkeypatch.setattr(parent_check, "MAX_SAMPLED_PACKS", 1000)
     monkeypatch.setattr(directory_packer, "AVERAGE_PIECE_BYTES", 1)
     monkeypatch.setattr(directory_unpacker, "ITEMS_PER_PAGE", 4)
 

@@ -107,6 +107,9 @@ class Table:
 class Service:
     """The backups of one cluster. `restart` forgets everything that is not in the bucket or in etcd."""
 
+    missing_seconds = 0.0
+    """Tests in real time do not wait for missing objects."""
+
     def __init__(self, bucket: Any = None, sealer: Sealer | None = None, cluster_id: str = "own", **settings: Any):
         self.bucket = bucket or MemoryBucket()
         self.sealer = sealer or Sealer(KEYRING)
@@ -122,8 +125,9 @@ class Service:
     def restart(self) -> None:
         admin = SimpleNamespace(GetStatus=AsyncMock(return_value=SimpleNamespace(cluster_id=self.cluster_id)))
         admin.ListKeys = AsyncMock(return_value=mds_pb2.KeyUses())
-        cluster: Any = SimpleNamespace(mds=SimpleNamespace(admin=admin), clock=SystemClock())
-        self.repository = Repository(self.bucket, 60, self.sealer)
+        restores = SimpleNamespace(List=AsyncMock(return_value=mds_pb2.ListDirectoryReply()))
+        cluster: Any = SimpleNamespace(mds=SimpleNamespace(admin=admin, restores=restores), clock=SystemClock())
+        self.repository = Repository(self.bucket, 60, self.sealer, self.missing_seconds)
         self.context = TermContext(self._config, cluster, self.table, self.repository, 1)
         self.collector = Collector(self.context)
 
@@ -148,6 +152,9 @@ class Service:
 
     async def back_up(self, volume: Volume, **fields: Any) -> BackupHeader:
         return await self.finish(self.begin(volume, **fields))
+
+    async def delete(self, backup: BackupHeader) -> None:
+        await backup_steps.delete(TaskRun(self.context, Task(id=backup.id, kind="delete", source=backup)))
 
     async def restores_to(self, backup: BackupHeader, pieces: dict[int, bytes]) -> bool:
         reader = await BackupReader.open(self.repository, backup.id)

@@ -10,7 +10,7 @@ import pytest
 from curve_storage.errors import Corruption, DeadlineExceeded, NotLeader, PermissionDenied, Unavailable
 from curve_storage.snapshotclone.maintenance import collector
 from curve_storage.snapshotclone.state.tasks import ENDED
-from curve_storage.snapshotclone.steps import backup_steps, packs
+from curve_storage.snapshotclone.steps import packs, parent_check
 from curve_storage.snapshotclone.store import repository
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, BackupHeader
 from curve_storage.units import MiB
@@ -54,7 +54,12 @@ async def test_data_is_deleted_by_the_second_pass_also_after_a_restart() -> None
     assert before < set(service.bucket.objects)
     service.restart()
     await service.collect()
-    assert sorted(name.split("/")[1][:4] for name in before - set(service.bucket.objects)) == ["chec", "list", "list"]
+    assert sorted(name.split("/")[1][:4] for name in before - set(service.bucket.objects)) == [
+        "chec",
+        "dele",
+        "list",
+        "list",
+    ]
     assert await service.restores_to(second, volume.pieces())
     await service.repository.delete_index(second.id)
     await service.collect(2)
@@ -143,13 +148,14 @@ async def test_unreadable_index_keeps_the_data_of_its_volume_only(fault: str) ->
     kept = set(service.bucket.names("data-"))
     other.fill(0)
     for backup in (first, await service.back_up(other)):
-        await service.repository.delete_index(backup.id)
+        await service.delete(backup)
     if fault == "damaged":
         service.bucket.flip(f"index/{second.id}", 200)
     else:
         service.repository.sealer = FOREIGN_SEALER
     await service.collect(3)
-    assert set(service.bucket.names("data-")) == kept
+    records_of_deletions = service.bucket.names("/deleted-") + service.bucket.names("/marks-")
+    assert set(service.bucket.names("data-")).difference(records_of_deletions) == kept
 
 
 @pytest.mark.parametrize("collecting", ["own", "other"])
@@ -271,7 +277,7 @@ async def test_full_store_gets_space_again() -> None:
     volume.fill(0)
     backup = await service.back_up(volume)
     service.bucket.full = True
-    await service.repository.delete_index(backup.id)
+    await service.delete(backup)
     await service.collect(2)
     assert not service.bucket.objects
 
@@ -285,7 +291,7 @@ async def test_interrupted_or_deposed_pass_does_not_count_twice() -> None:
     write_state = service.table.write_state
 
     async def crash_after_the_series(name: str, state: collector.CollectorState) -> None:
-        if state.cursor:
+        if name == "collector" and state.cursor:
             raise NotLeader("deposed")
         await write_state(name, state)
 
@@ -329,7 +335,7 @@ async def test_every_pack_is_verified_in_turn_and_damage_is_healed(
     limit: int, passes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packs, "PACK_BYTES", 1)
-    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
+    monkeypatch.setattr(parent_check, "SAMPLE_BYTES", 0)
     monkeypatch.setattr(collector, "MIN_VERIFICATION_PASSES", 3)
     service = Service(verified_bytes_per_day=limit)
     volume = Volume()

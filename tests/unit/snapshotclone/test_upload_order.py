@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from curve_storage.block.client.snapshot_reader import ChunkChange
-from curve_storage.snapshotclone.steps import backup_steps, uploader
+from curve_storage.snapshotclone.steps import parent_check, uploader
 from curve_storage.snapshotclone.steps.context import MAX_UPLOADS
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES
 from curve_storage.units import BLOCK_SIZE
@@ -39,7 +39,7 @@ class WatchedVolume(Volume):
 @pytest.fixture(autouse=True)
 def _short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(uploader, "CHECKPOINT_SECONDS", 0)
-    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
+    monkeypatch.setattr(parent_check, "SAMPLE_BYTES", 0)
 
 
 async def test_equal_backups_finish_one_after_another_and_waiting_ones_keep_nothing_open() -> None:

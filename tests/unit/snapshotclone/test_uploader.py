@@ -13,8 +13,8 @@ from curve_storage.crypto import keyring
 from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, Corruption, DeadlineExceeded, Unavailable
-from curve_storage.snapshotclone.steps import backup_steps
 from curve_storage.snapshotclone.steps import packs as pack_writing
+from curve_storage.snapshotclone.steps import parent_check
 from curve_storage.snapshotclone.store import format, repository
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Index
@@ -28,7 +28,7 @@ CHUNK = CHUNK_SIZE // PIECE_BYTES
 
 @pytest.fixture
 def no_sample(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_steps, "SAMPLE_BYTES", 0)
+    monkeypatch.setattr(parent_check, "SAMPLE_BYTES", 0)
 
 
 async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read() -> None:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -20,8 +21,9 @@ from typing import Annotated, Any, TypeVar
 import typer
 from rich.text import Text
 
-from curve_storage.cli.commands.filesystem import run_on_cluster
+from curve_storage.cli.commands.filesystem import EndpointOption, RegionOption, run_on_cluster
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
+from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
 from curve_storage.cli.commands.volume import EncryptedOption, parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state
@@ -351,6 +353,50 @@ def delete(
         _show_result(task, output, f"Deleted backup {task.source}.")
 
     call_service(config, work)
+
+
+@app.command()
+def recover(
+    location: Annotated[str, typer.Argument(help="The backup target, as s3://BUCKET/PATH.")],
+    at: Annotated[str, typer.Option(metavar="TIME", help="A time before the damage, such as 2027-01-31T12:00Z.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count what would be recovered.")] = False,
+    endpoint: EndpointOption = "",
+    region: RegionOption = "",
+    ca_file: CaFileOption = None,
+    s3_option: S3Option = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Bring back the backups that a versioned bucket had at an earlier time, as after an attack. It deletes nothing.
+
+    It needs no cluster and no keyring. The credentials come from the AWS variables of the environment.
+    """
+    # Only this command needs an HTTP client.
+    from curve_storage.cli import bucket_recovery
+
+    options = store_options(location, endpoint, region, ca_file, s3_option)
+    with progress_bar("Recovering objects") as update:
+        work = bucket_recovery.recover(
+            location, options, _parse_time(at), dry_run=dry_run, report=lambda done: update(done.objects, 0)
+        )
+        result = asyncio.run(work)
+    text = (
+        f"{'Would recover' if dry_run else 'Recovered'} {result.recovered_objects} of the {result.objects} objects "
+        f"that existed then, including the indexes of {result.recovered_indexes} backups."
+    )
+    show(asdict(result), output, lambda _: say(text))
+    if result.undated_objects:
+        raise Corruption(
+            f"the server reports impossible times for the versions of {result.undated_objects} objects",
+            where=location,
+            todo="Verify the backups, and recover what is still missing with the server's own tools",
+        )
+
+
+def _parse_time(text: str) -> datetime:
+    with suppress(ValueError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None:
+            return time
+    raise InvalidArgument(f"{text!r} is not a time with a time zone", todo="Write it like 2027-01-31T12:00Z")
 
 
 @app.command()

@@ -87,9 +87,14 @@ async def _fetch_backups(client: MdsClient, config: ClientConfig) -> dict[str, A
     try:
         reply = await service.rpc.GetStatus(mds_pb2.Empty())
     except CurveError as error:
-        return {"store": None, "metadata": None, "error": error.what}
+        return {"store": None, "metadata": None, "error": error.what, "damaged": 0}
     last = format_time(reply.metadata_ms) if reply.metadata_ms else None
-    return {"store": reply.store, "metadata": last, "error": reply.metadata_error.what}
+    return {
+        "store": reply.store,
+        "metadata": last,
+        "error": reply.metadata_error.what,
+        "damaged": reply.damaged_backups,
+    }
 
 
 def _describe_backups(backups: dict[str, Any]) -> Text:
@@ -99,7 +104,10 @@ def _describe_backups(backups: dict[str, Any]) -> Text:
     if not backups["store"]:
         return Text("none: there is no backup target for data or metadata", style="yellow")
     last = f"the metadata was backed up at {backups['metadata']}" if backups["metadata"] else "no metadata backup yet"
-    return Text.assemble(f"{backups['store']}; {last}", (f"; failing: {error}" if error else "", "yellow"))
+    damage = f"; missing or damaged backups: {backups['damaged']} (see `curve doctor`)" if backups["damaged"] else ""
+    return Text.assemble(
+        f"{backups['store']}; {last}", (f"; failing: {error}" if error else "", "yellow"), (damage, "red")
+    )
 
 
 async def _watch(config: ClientConfig, timeout: float) -> None:

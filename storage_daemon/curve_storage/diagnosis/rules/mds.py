@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from curve_storage.diagnosis.catalog import entries, make_finding, remedy
-from curve_storage.diagnosis.model import ClusterState, Disk, Reason
+from curve_storage.diagnosis.model import Backup, ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
 from curve_storage.model.pool_names import is_local_pool
@@ -51,11 +51,27 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
             yield make_finding(
                 "volume_lacks_blocks", f"volume/{volume.id}", f"bytes {volume.lost_ranges}", [volume.name]
             )
-        if (backup := latest.get(volume.path)) and backup.state == "failed":
+        if (backup := latest.get(volume.path)) and backup.state == "failed" and not backup.damaged:
             yield make_finding("backup_failed", f"backup/{backup.id}", f"{backup.name}: {backup.error}", [volume.name])
         elif backup and backup.lost_ranges:
             evidence = f"{backup.name} lacks bytes {backup.lost_ranges}"
             yield make_finding("backup_lacks_blocks", f"backup/{backup.id}", evidence, [volume.name])
+    yield from _check_damaged_backups(state)
+
+
+def _check_damaged_backups(state: ClusterState) -> Iterator[Finding]:
+    """Yield one finding for each volume that has missing or damaged backups, even if the volume no longer exists."""
+    by_series: dict[str, list[Backup]] = {}
+    for backup in state.backups:
+        # A backup that only lacks bad blocks of its volume has a finding of its own.
+        if backup.damaged and (backup.error or not backup.lost_ranges):
+            by_series.setdefault(backup.series, []).append(backup)
+    names = {volume.backup_series: [volume.name] for volume in state.volumes if volume.backup_series}
+    for series, backups in by_series.items():
+        newest = max(backups, key=lambda backup: backup.created)
+        others = f" (and {len(backups) - 1} older)" if len(backups) > 1 else ""
+        evidence = f"{newest.path}@{newest.name}{others}: {newest.error or 'a verification has found damage'}"
+        yield make_finding("backup_damaged", f"backup/{newest.id}", evidence, names.get(series, []))
 
 
 def _report_outage(state: ClusterState) -> Finding:

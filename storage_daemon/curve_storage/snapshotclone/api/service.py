@@ -47,7 +47,7 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         return self._get_manager()
 
     async def GetStatus(self, request: mds_pb2.Empty, context: Any) -> pb.BackupStatus:
-        return self._authorize(context, caller_identity.VIEWER).describe()
+        return await self._authorize(context, caller_identity.VIEWER).describe()
 
     async def BackUpMetadata(self, request: mds_pb2.Empty, context: Any) -> pb.BackupStatus:
         return await self._authorize(context).back_up_metadata()

@@ -7,6 +7,9 @@ backup removes only its *index*, the list of its packs. The collector later dele
     Tuesday     The pass finds P unused, and records that in the series, as its *marks*.
     Wednesday   The pass finds P unused again, and in the marks of the previous pass. It deletes P.
 
+The packs in the *hold* of a running restore count as used too (see `restore_holds`). The marks record the age of each
+hold and of its daily renewals. A hold that has not been renewed for ABANDONED_SECONDS is unused.
+
 `Collector` schedules the passes. A pass handles one series at a time, which bounds its memory, in three steps:
 
 1. `series.read_series` finds out what the backups use.
@@ -32,16 +35,19 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.repeat import idle, repeat
 from curve_storage.errors import CurveError, NotFound, NotLeader
+from curve_storage.snapshotclone.maintenance.missing_backups import check_backups
 from curve_storage.snapshotclone.maintenance.series import Series, read_series
 from curve_storage.snapshotclone.maintenance.verifier import Arc, verify_series
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store import format
-from curve_storage.snapshotclone.store.repository import DAMAGED, MARKS, UNREADABLE
+from curve_storage.snapshotclone.store.repository import DAMAGED, DELETED, HOLD, MARKS, UNREADABLE
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import MiB
 
 MIN_VERIFICATION_PASSES = 30
 """The passes over which the verification of all data is spread, unless the daily limit requires more."""
+ABANDONED_SECONDS = 30 * 86400.0
+"""How long the objects are kept that only another cluster, which may be lost, can tell to be unused."""
 _STATE_NAME = "collector"
 _TICKS_PER_INTERVAL = 144
 """How often the time waited is stored during one interval. With a daily pass, that is every ten minutes."""
@@ -89,10 +95,12 @@ class Marks(msgspec.Struct, frozen=True):
     Attributes:
         unused: The names of the objects that no complete backup and no running backup of this cluster uses.
         fingerprint: A hash of the names and sizes of everything that backups have written.
+        ages: For each hold, renewal and deletion notice, the seconds that the passes have counted since they saw it.
     """
 
     unused: list[str]
     fingerprint: bytes
+    ages: dict[str, float] = {}
 
 
 def deletable(earlier: Marks, now: Marks, *, is_own: bool) -> set[str]:
@@ -121,16 +129,23 @@ class _Sweeper:
         """Delete the objects that the previous pass found unused too, and mark the other unused ones for the next."""
         # The marks of these two passes are deleted below. Those of any other pass count as unused objects.
         recent_marks = [MARKS + state.previous, MARKS + state.current]
-        unused = await series.list_unused(keep=recent_marks)
-        now = Marks(unused, await _fingerprint(series.objects))
         earlier = await self._read_marks(series, state.previous)
+        interval = self._context.config.collector_interval
+        # The notice of a deletion is for the cluster that made the backup. If that is this one, it has just been read.
+        aging = (HOLD,) if is_own else (HOLD, DELETED)
+        ages = {name: 0.0 async for name in cooperatively(series.objects) if name.startswith(aging)}
+        ages |= {name: age + interval for name, age in (earlier.ages if earlier else {}).items() if name in ages}
+        recent = [name for name, age in ages.items() if age < ABANDONED_SECONDS]
+        notices = [name for name in recent if name.startswith(DELETED)]
+        unused = await series.list_unused(keep=recent_marks + notices, recent=recent)
+        now = Marks(unused, await _fingerprint(series.objects), ages)
         garbage = deletable(earlier, now, is_own=is_own) if earlier else set()
         if garbage:
             now = await self._delete(series, garbage, now)
         # The previous marks have served their purpose. Those of this pass exist only if it is repeating this series.
         if obsolete := [name for name in recent_marks if name in series.objects]:
             await self._repository.delete_objects(series.id, obsolete)
-        if now.unused:
+        if now.unused or now.ages:
             await self._write_marks(series, state.current, replace(now, unused=now.unused[:_MAX_MARKED_OBJECTS]))
 
     def end_pass(self, pass_id: str) -> None:
@@ -144,7 +159,8 @@ class _Sweeper:
         await self._repository.delete_objects(series.id, sorted(garbage))
         _deleted.inc(sum(series.objects[name] for name in garbage))
         left = {name: size async for name, size in cooperatively(series.objects.items()) if name not in garbage}
-        return Marks([name for name in marks.unused if name in left], await _fingerprint(left))
+        ages = {name: age for name, age in marks.ages.items() if name in left}
+        return Marks([name for name in marks.unused if name in left], await _fingerprint(left), ages)
 
     async def _read_marks(self, series: Series, pass_id: str) -> Marks | None:
         """Return what the pass `pass_id` has found in a series, or None if it left no readable marks."""
@@ -204,8 +220,9 @@ class Collector:
         if not state.current:
             state = await self._save(state, current=secrets.token_hex(8))
         cluster_id = await self._context.get_cluster_id()
-        # This refreshes `repository.known`, the cached list of backups, which `next_series` and `forget_others` use.
-        await repository.list_ids()
+        await self._context.holds.maintain()
+        # This also refreshes `repository.known`, the cached list of backups, for `next_series` and `forget_others`.
+        await check_backups(self._context)
         while (series := await repository.next_series(state.cursor)) is not None:
             size = 0
             try:
@@ -232,6 +249,9 @@ class Collector:
     async def _visit(self, series_id: str, objects: dict[str, int], state: CollectorState, cluster_id: str) -> None:
         """Delete what one series no longer uses, and verify a share of its packs."""
         series = await read_series(self._context, series_id, objects)
+        # This rebuilds records that were lost with etcd. A backup that has just been deleted is no longer known.
+        own = [each for each in series.headers if each.cluster_id == cluster_id and each.id in self._repository.known]
+        await self._context.records.record_pass(series_id, own, sum(objects.values()))
         failure = series.unreadable
         if series.is_usage_known:
             try:
@@ -268,10 +288,10 @@ class Collector:
 
 
 async def _fingerprint(objects: Mapping[str, int]) -> bytes:
-    """Return a hash, in any order, of the names and sizes of all objects except those that the collector writes."""
+    """Return a hash, in any order, of the names and sizes of all objects that backups write."""
     total = 0
     async for name, size in cooperatively(objects.items()):
         # These are name prefixes. A DAMAGED object records that the verification has found a pack damaged.
-        if not name.startswith((MARKS, DAMAGED)):
+        if not name.startswith((MARKS, DAMAGED, DELETED, HOLD)):
             total ^= int.from_bytes(hashlib.sha256(f"{name} {size}".encode()).digest())
     return total.to_bytes(32)

@@ -2,7 +2,7 @@
 
 A backup writes a *checkpoint* object first, then its data as *packs*, and last its *index*, which lists all packs that
 it uses. While it runs, it has no index. It then uses what it has written itself, and the packs of an earlier backup,
-its *parent*.
+its *parent*. A restore uses the packs in its *hold*, which is its own copy of an index.
 
 A mistake here would delete the data of a backup, so a listing of the store is not trusted to be complete.
 """
@@ -14,16 +14,20 @@ from dataclasses import dataclass, field
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.errors import CurveError, NotFound
+from curve_storage.snapshotclone.maintenance.missing_backups import forget_if_deleted
 from curve_storage.snapshotclone.state.tasks import Task
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Index
 from curve_storage.snapshotclone.store.repository import (
     DAMAGED,
+    HOLD,
     UNREADABLE,
     Repository,
     backups_among,
     checkpoint_name,
+    held_backup,
+    hold_of,
     is_written_by,
     pack_name,
 )
@@ -37,8 +41,12 @@ class Series:
         objects: The size of each object by its name. Indexes are stored elsewhere, and are not among them.
         running: The tasks of the backups that this cluster is making, by ID.
         created_ms: When each complete and readable backup was taken, by its ID.
+        headers: The descriptions of those backups.
+        has_missing: Whether a backup that this cluster has recorded has vanished. Its index may yet be put back.
         clusters: The IDs of the clusters that have made the backups.
         merged: An index with the packs and keys of all those backups, or None if there are none.
+        holds: The packs that each hold adds to those of the backups, by its name. None means that they are unknown.
+        own_holds: The holds of this cluster's running restores.
         unreadable: The error of an index that could not be read, if there is one.
     """
 
@@ -46,14 +54,19 @@ class Series:
     objects: Mapping[str, int]
     running: dict[str, Task]
     created_ms: dict[str, int] = field(default_factory=dict)
+    headers: list[BackupHeader] = field(default_factory=list)
+    has_missing: bool = False
     clusters: set[str] = field(default_factory=set)
     merged: Index | None = None
+    holds: dict[str, Collection[bytes] | None] = field(default_factory=dict)
+    own_holds: set[str] = field(default_factory=set)
     unreadable: CurveError | None = None
 
     def add(self, index: Index) -> None:
         """Count a complete backup."""
         header = index.header
         self.created_ms[header.id] = header.created_ms
+        self.headers.append(header)
         self.clusters.add(header.cluster_id)
         self.merged = self.merged or Index(BackupHeader(id=header.id))
         self.merged.keys |= index.keys
@@ -64,12 +77,21 @@ class Series:
         """Whether all packs in use are known. Otherwise nothing may be deleted."""
         # Only its parent's index tells which packs a running backup shares, and the parent may have been deleted.
         has_all_parents = all(parent in self.created_ms for task in self.running.values() for parent in task.parents)
-        return self.unreadable is None and has_all_parents
+        return self.unreadable is None and has_all_parents and not self.has_missing
 
-    async def list_unused(self, *, keep: Collection[str]) -> list[str]:
-        """Return the names of the objects that no backup uses, except for those in `keep`."""
+    async def list_unused(self, *, keep: Collection[str], recent: Collection[str]) -> list[str]:
+        """Return the names of the objects that no backup or restore uses, except for those in `keep`.
+
+        `recent` has the holds and renewals that are not too old. Another cluster's hold without any is abandoned.
+        """
         # A complete backup keeps its checkpoint, by which `read_series` finds it even if a listing omits its index.
         used = {*map(checkpoint_name, self.created_ms), *keep}
+        used.update(name for name in recent if hold_of(name) in self.holds)
+        for hold in self.holds.keys() & self.own_holds.union(map(hold_of, recent)):
+            if (packs := self.holds[hold]) is None:
+                return []
+            used.add(hold)
+            used |= {pack_name(pack) async for pack in cooperatively(packs)}
         if self.merged is not None:
             used |= {pack_name(pack) async for pack in cooperatively(self.merged.packs)}
         for backup_id in self.running:
@@ -84,7 +106,12 @@ async def read_series(context: TermContext, series_id: str, objects: Mapping[str
     # requested before it exists. The second has those that start meanwhile, and share the packs of their parents.
     series = Series(series_id, objects, running=_list_running(context, series_id))
     begun = backups_among(series_id, objects).union(series.running)
-    await _read_indexes(context.repository, series, begun)
+    recorded = await context.records.list_ids(series_id)
+    await _read_indexes(context.repository, series, begun | recorded)
+    for backup_id in sorted(recorded.difference(series.created_ms)):
+        if series.unreadable is None and not await forget_if_deleted(context, backup_id):
+            series.has_missing = True
+    await _read_holds(context, series)
     await _find_cluster_in_checkpoints(context.repository, series, begun)
     series.running |= _list_running(context, series_id)
     return series
@@ -110,6 +137,32 @@ async def _read_indexes(repository: Repository, series: Series, begun: Collectio
                 series.unreadable = error
         except UNREADABLE as error:
             series.unreadable = error
+
+
+async def _read_holds(context: TermContext, series: Series) -> None:
+    """Add the holds that the store lists, and those of this cluster's restores, which it may have refused.
+
+    A restore that starts after the listing has read its backup's index. The earliest pass that can delete its packs is
+    therefore the next one, which sees its hold.
+    """
+    series.own_holds = {
+        each.hold for each in context.holds.list_running() if format.series_of(each.backup) == series.id
+    }
+    listed = {hold_of(name) async for name in cooperatively(series.objects) if name.startswith(HOLD)}
+    for hold in sorted(listed | series.own_holds):
+        backup_id = held_backup(series.id, hold)
+        must_exist = hold in series.objects or hold in series.own_holds
+        if must_exist and backup_id in series.created_ms:
+            series.holds[hold] = ()
+            continue
+        try:
+            series.holds[hold] = (await context.repository.read_hold(backup_id, hold)).packs
+        except NotFound:
+            # Otherwise only renewals remain of a restore that has ended.
+            if must_exist:
+                series.holds[hold] = None
+        except UNREADABLE:
+            series.holds[hold] = None
 
 
 async def _find_cluster_in_checkpoints(repository: Repository, series: Series, begun: Collection[str]) -> None:

@@ -82,6 +82,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         snapshot: The name of the existing file system snapshot that the task backs up, or of a snapshot that the CSI
             driver has taken in advance (reserved) to serve as its temporary one.
         full: Whether the backup uploads everything, instead of sharing data with earlier ones.
+        is_excess: Whether the backup was admitted although its namespace is over its limit (see `namespace_limit`).
         parents: The earlier backups whose stored data any attempt of this backup shares. Garbage collection must keep
             that data even if they are deleted.
         has_index: Whether the backup may have written its index, the object that makes it visible and complete.
@@ -110,6 +111,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     temporary_snapshot: bool = False
     snapshot: str = ""
     full: bool = False
+    is_excess: bool = False
     parents: tuple[str, ...] = ()
     has_index: bool = False
     partial: bool = False

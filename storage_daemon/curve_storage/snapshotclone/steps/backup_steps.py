@@ -10,24 +10,20 @@ backup uses. A *deposed* instance of the service has lost its leadership, and st
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from curve_storage.errors import Aborted, Corruption, CurveError, NotFound, PermissionDenied
+from curve_storage.snapshotclone.steps import parent_check
 from curve_storage.snapshotclone.steps.packs import choose_packs_to_retire
 from curve_storage.snapshotclone.steps.task_run import TaskRun, TurnEnded
 from curve_storage.snapshotclone.steps.uploader import Uploader
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Index
 from curve_storage.snapshotclone.store.repository import UNREADABLE
-from curve_storage.units import MiB
 
-SAMPLE_BYTES = 16 * MiB
-"""Each backup verifies packs of its parent until it has read this much."""
-_MAX_SAMPLED_PACKS = 16
 _MAX_LOST_UPLOADS = 3
 """A backup fails once it has found this many times that the store has lost what it had uploaded."""
 
@@ -49,6 +45,7 @@ async def upload(source: Source, run: TaskRun) -> None:
                 async with run.upload_turn():
                     # An earlier attempt may have been interrupted after it had written the index.
                     index = await _read_own_index(run) or await _upload_new_backup(source, run)
+        await run.context.records.add(index.header, is_excess=run.task.is_excess)
         await run.save(source=index.header)
 
 
@@ -156,7 +153,7 @@ async def _create_uploader(run: TaskRun) -> Uploader:
         await run.save(parents=(*run.task.parents, parent.header.id))
 
     unusable = await _find_unusable_packs(run, parent, checkpoint)
-    unusable |= await _verify_sample(run, parent, unusable)
+    unusable = await parent_check.find_unusable(run, parent, unusable)
     return Uploader(run, parent, checkpoint, unusable)
 
 
@@ -196,26 +193,6 @@ def _distance(own: BackupHeader, other: BackupHeader) -> int:
     return abs(other.sn - own.sn)
 
 
-async def _verify_sample(run: TaskRun, parent: Index, unusable: set[bytes]) -> set[bytes]:
-    """Verify some random packs of the parent, and return the damaged ones, whose content this backup then uploads."""
-
-    async def is_intact(pack: bytes) -> bool:
-        async with run.within_limits(parent.packs[pack]):
-            return await run.context.repository.verify_pack(parent, pack)
-
-    candidates = [pack for pack in parent.packs if pack not in unusable]
-    damaged: set[bytes] = set()
-    read_bytes = 0
-    for _ in range(_MAX_SAMPLED_PACKS):
-        if not candidates or read_bytes >= SAMPLE_BYTES:
-            break
-        pack = candidates.pop(secrets.randbits(32) % len(candidates))
-        read_bytes += parent.packs[pack]
-        if not await run.with_retries(is_intact, pack):
-            damaged.add(pack)
-    return damaged
-
-
 # ---- Deleting
 
 
@@ -234,3 +211,4 @@ async def clean_up(delete_snapshot: Callable[[TaskRun], Awaitable[None]], run: T
 async def delete(run: TaskRun) -> None:
     """Delete the index of the task's backup. Raise PermissionDenied if the store does not allow that."""
     await run.context.repository.delete_index(run.task.id)
+    await run.context.records.forget(run.task.id)

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cached_property
 from weakref import WeakValueDictionary
 
 from curve_storage.client.cluster import Cluster
@@ -25,6 +26,8 @@ from curve_storage.errors import NoBackupStore, NotFound, Unavailable
 from curve_storage.model.snapshot_space import RESERVED_LABEL, TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.snapshotclone.state.backup_records import BackupRecords
+from curve_storage.snapshotclone.state.restore_holds import Restore, RestoreHolds
 from curve_storage.snapshotclone.state.tasks import TaskTable
 from curve_storage.snapshotclone.state.verifications import Verifications
 from curve_storage.snapshotclone.steps.peers import Peers
@@ -87,6 +90,18 @@ class TermContext:
         if self._repository is None:
             raise no_store_error()
         return self._repository
+
+    @cached_property
+    def holds(self) -> RestoreHolds:
+        async def list_pending() -> list[Restore]:
+            volumes = (await self.mds.restores.List(mds_pb2.Empty())).entries
+            return [Restore(each.restore.task, each.restore.backup) for each in volumes]
+
+        return RestoreHolds(self.repository, self.table, self.clock, list_pending)
+
+    @cached_property
+    def records(self) -> BackupRecords:
+        return BackupRecords(self.table, self.repository.where)
 
     def lock(self, key: str) -> asyncio.Lock:
         """Return the lock with this name. It exists only while somebody uses it."""

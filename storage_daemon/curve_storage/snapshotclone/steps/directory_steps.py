@@ -53,7 +53,6 @@ from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, 
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.transfers import FilePieces
 from curve_storage.snapshotclone.steps.uploader import PieceReader, Uploader
-from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.directory_packer import Packer
 from curve_storage.snapshotclone.store.file_parts import Part
 from curve_storage.snapshotclone.store.format import BackupHeader
@@ -266,7 +265,7 @@ async def check_metadata(run: TaskRun) -> None:
 
 
 async def _open_backup(run: TaskRun) -> aclosing[DirectoryReader]:
-    return aclosing(DirectoryReader(run, await BackupReader.open(run.context.repository, run.task.source.id)))
+    return aclosing(DirectoryReader(run, await run.open_backup()))
 
 
 # ---- Restores

@@ -48,7 +48,7 @@ async def create(run: TaskRun) -> None:
     """Create the volume of an instant restore at its final path, unless the backup is known to be damaged."""
     task = run.task
     target = run.task.target
-    reader = await BackupReader.open(run.context.repository, task.source.id)
+    reader = await run.open_backup()
     if not task.partial:
         await reader.check_known_damage()
     volume = mds_pb2.CreateVolumeRequest(
@@ -66,7 +66,7 @@ async def create(run: TaskRun) -> None:
 
 async def create_staged(run: TaskRun) -> None:
     """Create the volume of any other restore at its staging path."""
-    reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    reader = await run.open_backup()
     await _begin(run, await volume_steps.prepare_creation(run), reader)
 
 
@@ -99,7 +99,7 @@ async def fill_staged(run: TaskRun) -> None:
 
 async def _check_intact(run: TaskRun) -> None:
     """Raise Corruption for known damage. A provisioner repeats a failed restore, which should not download it all."""
-    reader = await BackupReader.open(run.context.repository, run.task.source.id)
+    reader = await run.open_backup()
     if lost := reader.index.header.lost_ranges:
         raise Corruption(
             f"the backup lacks data in bytes {lost}, which could not be read from its volume",

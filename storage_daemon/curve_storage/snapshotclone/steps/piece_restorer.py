@@ -92,7 +92,7 @@ class PieceRestorer:
         async with self._opening:
             if self._opened is None:
                 try:
-                    reader = await BackupReader.open(context.repository, task.source.id, context.pages)
+                    reader = await self._run.open_backup(context.pages)
                     self._opened = _OpenBackup(reader, {page.key: page for page in reader.index.pages})
                 except (NotFound, Corruption) as error:
                     if not task.instant:

@@ -28,10 +28,12 @@ from curve_storage.errors import CurveError
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone.state.restore_holds import Restore
 from curve_storage.snapshotclone.state.tasks import Task, TaskError
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
 from curve_storage.snapshotclone.steps.peers import Peer
 from curve_storage.snapshotclone.steps.slots import HeldSlot, Rank, TransferState
+from curve_storage.snapshotclone.store.backup_reader import BackupReader, PageCache
 from curve_storage.telemetry import logs, metrics
 
 T = TypeVar("T")
@@ -230,6 +232,20 @@ class TaskRun:
     async def delete_temporary_snapshot(self) -> None:
         if self.task.temporary_snapshot:
             await self.context.delete_snapshot(self.task.source.volume_id, self.snapshot_name)
+
+    async def open_backup(self, cache: PageCache | None = None) -> BackupReader:
+        """Open the backup that the task reads. Raise NotFound or one of `repository.UNREADABLE`.
+
+        From then on, a restore does not need the backup to exist (see `restore_holds`).
+        """
+        context = self.context
+        if self.task.kind != "restore":
+            return await BackupReader.open(context.repository, self.task.source.id, cache)
+        reader = BackupReader(context.repository, await context.holds.read_index(Restore.of(self.task)), cache)
+        if self.task.partial:
+            # This waits once for all missing packs, where reading would wait for each in turn.
+            await reader.find_suspect_packs()
+        return reader
 
     async def open_snapshot(self) -> aclosing[SnapshotReader]:
         source = self.task.source

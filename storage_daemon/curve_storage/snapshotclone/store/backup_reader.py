@@ -114,14 +114,14 @@ class BackupReader:
         self._others = others
         return others
 
-    async def check_known_damage(self) -> None:
-        """Raise Corruption if a piece in a pack that is known to be damaged is lost, without reading other data.
-
-        These are the packs that are missing, are truncated, or have been marked as damaged in the backup target.
-        """
+    async def find_suspect_packs(self) -> set[bytes]:
+        """Return the packs that are missing, are truncated, or have been marked as damaged in the backup target."""
         objects = await self._repository.list_objects(format.series_of(self.index.header.id))
-        suspect = await self._repository.find_unusable(self.index, objects)
-        if not suspect:
+        return await self._repository.find_unusable(self.index, objects)
+
+    async def check_known_damage(self) -> None:
+        """Raise Corruption if a piece in a pack that is known to be damaged is lost, without reading other data."""
+        if not (suspect := await self.find_suspect_packs()):
             return
         for page in self.index.pages:
             if not suspect.isdisjoint(page.packs()):

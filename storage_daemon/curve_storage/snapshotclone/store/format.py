@@ -178,7 +178,7 @@ class Index:
     """Everything that is needed to read a backup.
 
     Attributes:
-        keys: The key of the packs of each attempt, by `attempt_of`.
+        keys: The key of the packs of each attempt, by `attempt_of`. The oldest attempt comes first.
         packs: The length of each pack that the backup uses.
     """
 
@@ -412,10 +412,10 @@ def encode_index(index: Index, sealer: Sealer, role: Role = "index") -> bytes:
 
 def _make_pack_records(index: Index) -> list[_Packs]:
     """Group the packs by the attempt that wrote them. An attempt with very many packs gets several records."""
-    records_by_attempt: dict[bytes, list[_Packs]] = {}
+    records_by_attempt: dict[bytes, list[_Packs]] = {attempt: [] for attempt in index.keys}
     for pack, length in index.packs.items():
         attempt = attempt_of(pack)
-        records = records_by_attempt.setdefault(attempt, [])
+        records = records_by_attempt[attempt]
         if not records or len(records[-1].lengths) == RECORDS_PER_SECTION:
             records.append(_Packs(index.keys[attempt], lengths={}))
         records[-1].lengths[pack] = length

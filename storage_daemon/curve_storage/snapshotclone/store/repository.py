@@ -9,8 +9,8 @@ A *deposed* instance of the service is one that has lost its leadership. A backu
 *checkpoint* is the index of an unfinished backup. The *collector* deletes unused packs. The layout of the store is:
 
 - `index/ID`: the index of each complete backup.
-- `data-SERIES/`: the packs and checkpoints of one volume's backups, the markers of damaged packs, and the collector's
-  lists of unused objects.
+- `data-SERIES/`: the packs and checkpoints of one volume's backups, the markers of damaged packs, the *holds* of
+  running restores (their copies of an index), the notices of deletions, and the collector's lists of unused objects.
 - `probe/`: the objects with which the service tests the store.
 
 A *series* is the set of backups of one volume. A backup's ID is a UUID that consists of a random *uploader* part and
@@ -23,23 +23,35 @@ A `Sealer` encrypts and authenticates an object with the keyring.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import re
 import secrets
 import uuid
-from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final, TypeVar
 
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.repeat import note_progress
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.crypto.encryption import Sealer, WrongKey
-from curve_storage.errors import Corruption, CurveError, NewerVersion, NotFound, PermissionDenied, Unavailable
+from curve_storage.errors import (
+    Corruption,
+    CurveError,
+    InvalidArgument,
+    NewerVersion,
+    NoSpace,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader, Blob, Index, Page, Piece, Role
 from curve_storage.snapshotclone.store.index_listing import IndexListing
 from curve_storage.snapshotclone.store.known_backups import KnownBackups, without_traceback
+from curve_storage.snapshotclone.store.missing_objects import MISSING_SECONDS, MissingObjects
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import KiB
 
@@ -52,8 +64,14 @@ DAMAGED: Final = "damaged-"
 """The start of the name of a marker for a pack that later backups must not use. The pack's name follows."""
 MARKS: Final = "marks-"
 """The start of the name of the collector's list of a series' unused objects."""
+HOLD: Final = "restore-"
+"""The start of the name of a restore's hold. The name of each of its renewals adds a dash and a number."""
+DELETED: Final = "deleted-"
+"""The start of the name of the notice that a backup was deleted on purpose."""
 _CHECKPOINT: Final = "checkpoint-"
-_OBJECT: Final = re.compile(r"(damaged-)?(pack|list)-[0-9a-f]{32}|(checkpoint|marks)-[0-9a-f]{16}")
+_OBJECT: Final = re.compile(
+    r"(damaged-)?(pack|list)-[0-9a-f]{32}|(checkpoint|deleted|marks)-[0-9a-f]{16}|restore-[0-9a-f]{32}(-[0-9]+)?"
+)
 _SERIES_DIRECTORY: Final = re.compile(r"data-([0-9a-f]{16})/")
 _DELETE_BATCH: Final = 500
 _DELETE_PAUSES: Final = (1.0, 4.0, 0.0)
@@ -84,6 +102,25 @@ def checkpoint_name(backup_id: str) -> str:
     return _CHECKPOINT + format.uploader_of(backup_id).hex()
 
 
+def _notice_name(backup_id: str) -> str:
+    return DELETED + format.uploader_of(backup_id).hex()
+
+
+def hold_name(backup_id: str, task_id: str) -> str:
+    """Return the name of a restore's copy of a backup's index, within the directory that a volume's backups share."""
+    return HOLD + format.uploader_of(backup_id).hex() + hashlib.sha256(task_id.encode()).hexdigest()[:16]
+
+
+def hold_of(name: str) -> str:
+    """Return the name of the hold that an object is or renews."""
+    return name[: len(HOLD) + 32]
+
+
+def held_backup(series: str, hold: str) -> str:
+    """Return the ID of the backup whose index a hold copies."""
+    return str(uuid.UUID(hold.removeprefix(HOLD)[:16] + series))
+
+
 def is_written_by(name: str, backup_id: str) -> bool:
     """Return whether the object with this name, a progress record or a pack of data, was uploaded by this backup."""
     return name.partition("-")[2].startswith(format.uploader_of(backup_id).hex())
@@ -102,8 +139,11 @@ class Repository:
             indexes that are intact but need another key or a newer version. A new `sealer` makes them be read again.
     """
 
-    def __init__(self, store: DirectoryListingStore, timeout: float, sealer: Sealer) -> None:
+    def __init__(
+        self, store: DirectoryListingStore, timeout: float, sealer: Sealer, missing_seconds: float = MISSING_SECONDS
+    ) -> None:
         self._store = store
+        self.missing = MissingObjects(store.where, self._is_listed, missing_seconds)
         self._timeout = timeout
         self._sealer = sealer
         self._prepared = False
@@ -162,10 +202,10 @@ class Repository:
             raise without_traceback(refusal)
         if (header := self.known.headers.get(backup_id)) is None:
             try:
-                with self._naming(name := _index_path(backup_id, "index")):
-                    data = await self._get(name, 0, _USUAL_HEADER_BYTES)
+                with self._naming(_index_path(backup_id, "index")):
+                    data = await self._get_index(backup_id, _USUAL_HEADER_BYTES)
                     if (length := format.header_length(data)) > len(data):
-                        data = await self._get(name, 0, length)
+                        data = await self._get_index(backup_id, length)
                     header = format.decode_header(data, backup_id, self.sealer)
             except (NewerVersion, WrongKey) as error:
                 # A missing key affects all earlier backups, which each new one would otherwise read again.
@@ -176,25 +216,53 @@ class Repository:
 
     async def read_index(self, backup_id: str) -> Index:
         """Return a backup's index. Raise NotFound or one of UNREADABLE."""
+        index, _ = await self._read_index(backup_id, partial(self._get_index, backup_id, format.MAX_INDEX_BYTES))
+        return index
+
+    async def download_index(self, backup_id: str) -> bytes:
+        """Return the verified index of a backup that should exist, as stored. Raise NotFound or one of UNREADABLE."""
+        request = partial(self._get_expected, _index_path(backup_id, "index"), 0, format.MAX_INDEX_BYTES)
+        _, data = await self._read_index(backup_id, request)
+        return data
+
+    async def decode_index(self, backup_id: str, data: bytes, role: Role = "index") -> Index:
+        return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer, role)
+
+    async def _read_index(self, backup_id: str, request: Callable[[], Awaitable[bytes]]) -> tuple[Index, bytes]:
         try:
-            try:
-                index = await self._read_index(backup_id, "index")
-            except Corruption:
-                # The first reply may have been damaged on its way.
-                index = await self._read_index(backup_id, "index")
+            with self._naming(_index_path(backup_id, "index")):
+                try:
+                    index = await self.decode_index(backup_id, data := await request())
+                except Corruption:
+                    # The first reply may have been damaged on its way.
+                    index = await self.decode_index(backup_id, data := await request())
         except Corruption as error:
             self.known.invalidate(backup_id)
-            _report(error)
+            report_damage(error)
             raise
         # The index could be read after all, so the cached error is outdated.
         if backup_id in self.known.refusals:
             self.known.invalidate(backup_id)
-        return index
+        return index, data
 
-    async def _read_index(self, backup_id: str, role: Role) -> Index:
-        with self._naming(name := _index_path(backup_id, role)):
-            data = await self._get(name, 0, format.MAX_INDEX_BYTES)
-            return await asyncio.to_thread(format.decode_index, data, backup_id, self.sealer, role)
+    async def _get_index(self, backup_id: str, length: int) -> bytes:
+        name = _index_path(backup_id, "index")
+        try:
+            return await self._get(name, 0, length)
+        except NotFound:
+            # Another cluster may just have deleted a known backup, so this does not wait for it to reappear.
+            if backup_id in self.known:
+                await self.missing.check_unlisted(name)
+            raise
+
+    async def read_hold(self, backup_id: str, hold: str, *, is_expected: bool = False) -> Index:
+        """Return a restore's copy of an index. Raise NotFound or one of UNREADABLE.
+
+        With `is_expected`, NotFound is raised only once it has persisted.
+        """
+        with self._naming(name := _path(format.series_of(backup_id), hold)):
+            data = await (self._get_expected if is_expected else self._get)(name, 0, format.MAX_INDEX_BYTES)
+            return await self.decode_index(backup_id, data)
 
     async def write_index(self, index: Index, sealer: Sealer) -> None:
         """Store a backup's index, which lists its content. This makes the backup visible.
@@ -215,6 +283,7 @@ class Repository:
         Raises:
             PermissionDenied: The store serves the index but does not delete it, so the backup remains intact.
         """
+        await self._write_deletion_notice(backup_id)
         for pause in _DELETE_PAUSES:
             cause = "the store reports success but keeps the object"
             try:
@@ -231,6 +300,24 @@ class Repository:
             todo="Check whether the store's credentials, policy and object lock allow deletions, and delete it again",
         )
 
+    async def _write_deletion_notice(self, backup_id: str) -> None:
+        """Keep the cluster that made a backup from reporting it as missing, unless the store refuses all writes."""
+        for pause in _DELETE_PAUSES:
+            # A full store must still allow deletions.
+            try:
+                return await self.write_sealed(format.series_of(backup_id), _notice_name(backup_id), b"")
+            except (NoSpace, InvalidArgument):
+                return
+            except Unavailable:
+                await asyncio.sleep(pause)
+
+    async def has_deletion_notice(self, backup_id: str) -> bool:
+        """Return whether the store has authentic proof that some cluster has deleted a backup."""
+        with suppress(NotFound, *UNREADABLE):
+            await self.read_sealed(format.series_of(backup_id), _notice_name(backup_id), KiB)
+            return True
+        return False
+
     # ---- Checkpoints
 
     async def write_checkpoint(self, index: Index, sealer: Sealer) -> None:
@@ -240,7 +327,8 @@ class Repository:
     async def read_checkpoint(self, backup_id: str) -> Index | None:
         """Return what earlier attempts of a backup have uploaded, or None if that record is missing or unreadable."""
         with suppress(NotFound, *UNREADABLE):
-            return await self._read_index(backup_id, "checkpoint")
+            data = await self._get(_index_path(backup_id, "checkpoint"), 0, format.MAX_INDEX_BYTES)
+            return await self.decode_index(backup_id, data, "checkpoint")
         return None
 
     # ---- Packs
@@ -343,14 +431,25 @@ class Repository:
         `objects` has the names and sizes that `list_objects` has returned.
         """
         unusable = set()
+        suspects = []
         async for pack, length in cooperatively(index.packs.items()):
             name = pack_name(pack)
-            if DAMAGED + name in objects or (objects.get(name) != length and not await self._has_length(index, pack)):
+            if objects.get(name) != length:
+                suspects.append(pack)
+            if DAMAGED + name in objects:
                 unusable.add(pack)
-        return unusable
+        # All are requested before any is waited for, so that many missing packs take no longer than one.
+        for pack in suspects:
+            try:
+                with suppress(Corruption):
+                    await self._get(_pack_path(index, pack), 0, 1)
+            except NotFound:
+                self.missing.note_not_found(_pack_path(index, pack))
+        # The listing may be wrong.
+        return unusable | {pack for pack in suspects if pack not in unusable and not await self.probe_pack(index, pack)}
 
-    async def _has_length(self, index: Index, pack: bytes) -> bool:
-        """Check a pack that the listing lacks or shows with another size, because the listing may be wrong."""
+    async def probe_pack(self, index: Index, pack: bytes) -> bool:
+        """Return whether the store serves a pack with the right length. If it does not, later backups do not use it."""
         with suppress(Corruption):
             # Of two bytes from its last one on, a pack of the right length has exactly one.
             if len(await self._get_pack(_pack_path(index, pack), index.packs[pack] - 1, 2)) == 1:
@@ -358,14 +457,14 @@ class Repository:
         return await self.verify_pack(index, pack)
 
     async def _mark_damaged(self, index: Index, pack: bytes, error: Corruption) -> None:
-        _report(error)
+        report_damage(error)
         # The credentials may allow only reading. A marker needs no authentication, since it only causes more uploads.
         with suppress(CurveError):
             await self._put(_path(format.series_of(index.header.id), DAMAGED + pack_name(pack)), b"")
 
     async def _get_pack(self, name: str, offset: int, length: int) -> memoryview:
         try:
-            return memoryview(await self._limited(self._store.get(name, offset, length)))
+            return memoryview(await self.missing.read(name, partial(self._get_view, name, offset, length)))
         except NotFound:
             raise Corruption("it is missing") from None
 
@@ -396,6 +495,9 @@ class Repository:
     async def delete_objects(self, series: str, names: Iterable[str]) -> None:
         async for batch in batches(names, _DELETE_BATCH):
             await self._limited(self._store.delete([_path(series, name) for name in batch]))
+
+    async def write_object(self, series: str, name: str, data: bytes) -> None:
+        await self._put(_path(series, name), data)
 
     async def write_sealed(self, series: str, name: str, message: bytes) -> None:
         """Store a message among a volume's backup objects, compressed and sealed to be valid only at this name."""
@@ -456,13 +558,27 @@ class Repository:
         await self._prepare()
         return await list_directory(self._store, directory, self._timeout)
 
+    async def _is_listed(self, name: str) -> bool:
+        page = await self._limited(self._store.listing(name[:-1], directory=name.partition("/")[0]))
+        return any(listed == name for listed, _ in page)
+
+    async def _get_expected(self, name: str, offset: int, length: int) -> bytes:
+        """Read from an object that should exist. Raise NotFound only once that has persisted."""
+        return await self.missing.read(name, partial(self._get, name, offset, length))
+
     async def _get(self, name: str, offset: int, length: int) -> bytes:
+        return bytes(await self._get_view(name, offset, length))
+
+    async def _get_view(self, name: str, offset: int, length: int) -> bytes | memoryview:
         await self._prepare()
-        return bytes(await self._limited(self._store.get(name, offset, length)))
+        data = await self._limited(self._store.get(name, offset, length))
+        self.missing.note_found(name)
+        return data
 
     async def _put(self, name: str, data: bytes | memoryview) -> None:
         await self._prepare()
         await self._limited(self._store.put(name, data))
+        self.missing.note_found(name)
 
     async def _prepare(self) -> None:
         # This happens only once, because a directory that disappears later is an outage and not an empty store.
@@ -494,7 +610,8 @@ class Repository:
             ) from error
 
 
-def _report(error: Corruption) -> None:
+def report_damage(error: Corruption) -> None:
+    """Log a missing or damaged object, and count it for the alert."""
     _damaged.inc()
     log.error("found a missing or damaged backup object", error=str(error))
 

@@ -6,7 +6,7 @@ A backup's *description* (`BackupHeader`) is read from the store, and cached in 
 
 A *task* is the record of a long operation. The task that creates or deletes a backup has the backup's ID. A backup is
 *changing* while that task is running, has failed to create it, or has just deleted it. The task then determines the
-backup's state, whatever the store lists.
+backup's state, whatever the store lists. A backup that has vanished from the store is listed as failed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.backups import name_tag
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.snapshotclone.state.tasks import Task
+from curve_storage.snapshotclone.maintenance.missing_backups import missing_error
+from curve_storage.snapshotclone.state.tasks import Task, TaskError
+from curve_storage.snapshotclone.state.verifications import Verification
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.format import BackupHeader
@@ -87,9 +89,15 @@ class Catalog:
         # A full page ends at its last stored backup. Tasks with later IDs belong to the next page.
         last = max(stored) if len(stored) >= limit else None
         found = {key: describe_stored(key, each) async for key, each in cooperatively(stored.items())}
+
+        def is_on_page(key: str) -> bool:
+            return after < key and (last is None or key <= last) and series in ("", format.series_of(key))
+
+        for header, _ in await self._list_missing():
+            if is_on_page(header.id) and matches(header):
+                found[header.id] = self._describe_missing(header)
         for task_id, task in self._get_overriding_tasks(changing_before).items():
-            is_on_page = after < task_id and (last is None or task_id <= last)
-            if matches(task.source) and is_on_page and series in ("", format.series_of(task_id)):
+            if is_on_page(task_id) and matches(task.source):
                 found[task_id] = self.describe(task)
                 # The store may still have listed a backup whose deletion has finished since.
                 if found[task_id].state == pb.STATE_DELETING and task.ended:
@@ -119,7 +127,16 @@ class Catalog:
             source = each.source
             backup = self.describe(source) if isinstance(source, Task) else describe_stored(each.id, source)
             latest.append(abridge(backup, verified.get(each.id)))
+        for header, noticed_ms in await self._list_missing():
+            latest.append(abridge(self._describe_missing(header), Verification(noticed_ms, is_damaged=True)))
         return latest
+
+    async def list_damaged(self) -> set[str]:
+        """Return the IDs of the backups that are known to be missing or damaged, without asking the store."""
+        verified = await self._context.verifications.read()
+        known = self._context.repository.known
+        damaged = {key for key, each in verified.items() if each.is_damaged and key in known}
+        return damaged.union(header.id for header, _ in await self._list_missing())
 
     async def find(self, reference: str) -> pb.Backup:
         """Return the backup with an ID or a name of the form /volume@name or filesystem/directory@name."""
@@ -163,6 +180,18 @@ class Catalog:
             percent=task.percent,
             error=error_message(self._runner.get_error(task)),
         )
+
+    async def _list_missing(self) -> list[tuple[BackupHeader, int]]:
+        """Return the backups that have vanished and are not back or being deleted, and when that was noticed."""
+        if not (missing := await self._context.records.list_missing()):
+            return []
+        changing = self._list_changing()
+        known = self._context.repository.known
+        return [(each, time_ms) for each, time_ms in missing if each.id not in known and each.id not in changing]
+
+    def _describe_missing(self, header: BackupHeader) -> pb.Backup:
+        error = TaskError.of(missing_error(self._context.repository.where, header.id))
+        return pb.Backup(**message_fields(header), state=pb.STATE_FAILED, error=error_message(error))
 
     def _list_changing(self) -> set[str]:
         """Return the IDs of the backups whose state is decided by their task and not by the store."""

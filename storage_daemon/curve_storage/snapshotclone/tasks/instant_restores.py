@@ -15,6 +15,7 @@ from curve_storage.errors import (
     NotFound,
 )
 from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone.state.restore_holds import Restore
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store import format
@@ -43,7 +44,7 @@ class InstantRestores:
             has_volume = task.instant and task.source.id == backup_id and task.volume_id > 0
             if has_volume and task.volume_id == await find_volume_id(self._context, path):
                 try:
-                    await self._context.repository.read_index(backup_id)
+                    await self._context.holds.read_index(Restore.of(task))
                 except (NotFound, Corruption):
                     # Without its index the whole backup is lost, and all the rest of the volume would become zeros.
                     # That takes a flag of its own, because an earlier `partial` did not agree to a loss of this size.

@@ -44,7 +44,9 @@ from curve_storage.snapshotclone.tasks import repetition, sources
 from curve_storage.snapshotclone.tasks.catalog import Catalog
 from curve_storage.snapshotclone.tasks.instant_restores import InstantRestores
 from curve_storage.snapshotclone.tasks.messages import error_message
+from curve_storage.snapshotclone.tasks.namespace_limit import NamespaceLimit
 from curve_storage.snapshotclone.tasks.runner import TaskRunner
+from curve_storage.telemetry.claims import NAMESPACE_LABEL
 from curve_storage.units import format_size
 from curve_storage.untrusted import shell_word
 
@@ -73,8 +75,9 @@ class Manager:
         self.runner = TaskRunner(context)
         self.catalog = Catalog(context, self.runner)
         self.instant_restores = InstantRestores(context, self.runner, self.catalog)
+        self.namespace_limit = NamespaceLimit(context, self.delete_backup)
 
-    def describe(self) -> pb.BackupStatus:
+    async def describe(self) -> pb.BackupStatus:
         """Return the location of the store and the state of the metadata backups."""
         if (store := self.context.config.store) is None or self._metadata is None:
             return pb.BackupStatus()
@@ -84,19 +87,24 @@ class Manager:
             store=store.location,
             metadata_ms=newest.created_ms if newest else 0,
             metadata_error=error_message(TaskError.of(error) if error else None),
+            damaged_backups=len(await self.catalog.list_damaged()),
         )
 
     async def back_up_metadata(self) -> pb.BackupStatus:
         if self._metadata is None:
             raise no_store_error()
         await self._metadata.back_up()
-        return self.describe()
+        return await self.describe()
 
     async def list_keys(self) -> pb.ListKeysReply:
         """Count the backups of all clusters in the store by the key that they need."""
         sealer = self.context.repository.sealer
         listed = await self.catalog.list_backups()
-        backups = Counter(each.key for each in listed if each.state == pb.STATE_DONE)
+        keys = {each.id: each.key for each in listed if each.state == pb.STATE_DONE}
+        # A backup that has vanished may be recovered, and a restore continues if its backup is deleted.
+        restoring = [task.source for task in self.runner.list_tasks() if task.kind == "restore" and not task.ended]
+        missing = [header for header, _ in await self.context.records.list_missing()]
+        backups = Counter(({each.id: each.key for each in restoring + missing if each.key} | keys).values())
         manifests = [each async for _, each in self._metadata.store.read_manifests()] if self._metadata else []
         readable = [each for each in manifests if not isinstance(each, CurveError)]
         # A metadata backup needs the key that seals it, and the master keys that wrap the keys of its volumes.
@@ -141,16 +149,18 @@ class Manager:
                 is_temporary = not source.sn
                 # `request.snapshot` names an existing snapshot of a quota directory, and is empty for a volume.
                 snapshot = reserved_name(name) if is_temporary and request.reserved else request.snapshot
-                await self._submit(
-                    Task(
-                        id=backup_id,
-                        kind="backup",
-                        source=source,
-                        temporary_snapshot=is_temporary,
-                        snapshot=snapshot,
-                        full=request.full,
-                    )
+                task = Task(
+                    id=backup_id,
+                    kind="backup",
+                    source=source,
+                    temporary_snapshot=is_temporary,
+                    snapshot=snapshot,
+                    full=request.full,
                 )
+                # With this lock, each request of a namespace sees the tasks of the earlier ones.
+                async with self.context.lock(f"namespace {source.labels.get(NAMESPACE_LABEL)}"):
+                    is_excess = not request.ignore_limit and await self.namespace_limit.admit(source)
+                    await self._submit(replace(task, is_excess=is_excess))
             # A request that names no snapshot matches any backup of this name.
             elif source.sn not in (0, existing.sn):
                 raise AlreadyExists(
