@@ -104,8 +104,12 @@ class RestoreHolds:
         self._released &= recorded - running
         # The record of a task may expire before its hold could be deleted.
         if ended := recorded.union(self._renewed_on, self._unwritten) - running - self._released:
-            for restore in sorted(ended.difference(await self._list_pending()) - self.list_running()):
-                await self._attempt(self._release(restore))
+            await self.release(ended)
+
+    async def release(self, ended: set[Restore]) -> None:
+        """Delete the holds of restores whose tasks have ended, unless their volumes still need them."""
+        for restore in sorted(ended.difference(await self._list_pending()) - self.list_running()):
+            await self._attempt(self._release(restore))
 
     async def _attempt(self, action: Awaitable[None]) -> None:
         """Keep the failure of one hold from affecting the others. Raise Unavailable if the whole store is down."""

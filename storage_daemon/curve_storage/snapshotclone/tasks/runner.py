@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from curve_storage.aio.backoff import Backoff
 from curve_storage.errors import Corruption, CurveError, Internal, NotFound, NotLeader, Overloaded, Unauthenticated
 from curve_storage.proto import snapshots_pb2
+from curve_storage.snapshotclone.state.restore_holds import Restore
 from curve_storage.snapshotclone.state.tasks import CLEAN_UP, DELETE_SNAPSHOT, ENDED, Kind, Task, TaskError
 from curve_storage.snapshotclone.steps import (
     backup_steps,
@@ -321,6 +322,10 @@ class TaskRunner(ScrapeCollector):
                 if _is_temporary(error):
                     raise
                 log.error("cannot clean up after a task; removing its record anyway", task=task.id, error=str(error))
+        if task.kind == "restore":
+            # A hold that remains is freed by the collectors in the end.
+            with suppress(CurveError):
+                await self._context.holds.release({Restore.of(task)})
         await self._remove(task)
 
     async def _remove(self, task: Task) -> None:
