@@ -94,7 +94,7 @@ async def _measure(rig: BackupRig, bucket: Path, gib: int, say: LogFunction) -> 
     idle = _median(idle_nights)
     nightly = idle.plus(_median(nights).minus(idle).times(scale)).times(groups)
     return {
-        "First backups": idle.plus(first.minus(idle).times(scale)).times(groups),
+        "First backups": first.times(scale * groups),
         "One night": nightly,
         "365 nights": nightly.times(365),
         "Restoring one volume": restore.times(scale),

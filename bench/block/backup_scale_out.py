@@ -40,9 +40,9 @@ async def _measure(directory: Path, options: argparse.Namespace, say: LogFunctio
                         seconds = await rig.restore(f"{_VOLUME}@by-{count}", "/restored", instant=job != "Restore")
                 rates[job, count] = size / MiB / seconds
                 say(f"{job} with {count} of {max(INSTANCES)} instances: {rates[job, count]:.1f} MiB/s")
+                say(f"no instance has used more than {rig.read_peak_memory() / MiB:.0f} MiB of memory")
                 if job != "Backup":
                     await rig.compare_and_delete("/restored", _VOLUME)
-        say(f"the largest instance has used {rig.read_peak_memory() / MiB:.0f} MiB of memory")
     few, many = INSTANCES
     return [
         ratio(f"{job} with {many} instances / with {few}", rates[job, many], rates[job, few], "MiB/s", at_least=GOAL)
@@ -52,8 +52,8 @@ async def _measure(directory: Path, options: argparse.Namespace, say: LogFunctio
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block.backup_scale_out", description=__doc__)
-    parser.add_argument("--gib", type=at_least(1), default=2, help="the size of the volume")
-    parser.add_argument("--cores", type=at_least(0.01), default=0.1, help="the CPU limit of each instance")
+    parser.add_argument("--gib", type=at_least(1), default=1, help="the size of the volume")
+    parser.add_argument("--cores", type=at_least(0.01), default=0.04, help="the CPU limit of each instance")
     parser.add_argument("--latency", type=at_least(0.0), default=0.1, help="the bucket's delay in seconds")
     parser.add_argument("--dir", type=Path, help="a directory with room for five times the volume")
     return parser.parse_args(argv)
