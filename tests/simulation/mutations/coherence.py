@@ -114,7 +114,7 @@ async def _nothing(*_: Any) -> None:
     pass
 
 
-@mutation("A request for a file does not recall its write delegation", FILES, _CONTENT)
+@mutation("A request for a file does not recall its delegation", FILES, _CONTENT)
 def write_delegations_are_not_recalled(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(delegations, "check_reply", lambda *_: None)
 
@@ -135,7 +135,7 @@ def delegated_files_are_leasable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(inodes, "is_leasable", lambda inode: original(replace(inode, delegated_to=0)))
 
 
-@mutation("A mount that is cut off keeps its write delegations", FILES, _CONTENT)
+@mutation("A mount that is cut off keeps its delegations", FILES, _CONTENT)
 def abandoned_delegations_are_kept(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(delegations, "LEASE_TTL", 1000.0)
 

@@ -172,7 +172,7 @@ class World:
         self.numbers = itertools.count(1)
         self.change_leader()
         self.mounts: dict[int, Mount] = {}
-        """The newest data process of each mount, which gets the recalls of its write delegations."""
+        """The newest data process of each mount, which gets the recalls of its delegations."""
         self._wall = 0
         self.filesystem = pb.Filesystem(id=1, name="test")
         self.add_partition()
