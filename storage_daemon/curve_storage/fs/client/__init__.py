@@ -10,7 +10,7 @@ process continues. None of it is synced: a power failure loses what the applicat
 
 - `filesystem`: the operations of a mount. `open_file`, `handles` and `locks` hold the state of open files.
 - `handle_bits`: what a handle encodes. `write_errors`: how applications learn that writes were dropped.
-- `delegation`: whether the mount may stage its writes to a file.
+- `delegation`: whether the mount may stage its writes to a file, and grant its locks.
 - `page_cache`, `kernel_view`: when the kernel must drop its cached pages.
 - `unlinked_files`: keeps files that are unlinked but open charged to their quota.
 - `local_locks`: grants the locks of a busy file under its delegation, without asking the metaservers.

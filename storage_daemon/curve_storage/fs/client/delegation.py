@@ -4,6 +4,9 @@ A mount may *stage* writes, that is, acknowledge them while they are only on the
 file's delegation. No other mount can then read the file without recalling it. Without the delegation, each write is
 committed before it returns. See `fs.metadata.ops.delegations` for the metaserver's side.
 
+*Delayed writes* are the staged writes, and the changed pages of mappings after a *deferred unlock*: the release of an
+exclusive lock that has left the write-back of those pages to the next recall.
+
 The holder may also grant the file's locks by itself (see `local_locks`). It returns them before the delegation.
 
 The newest known inode says whether the mount has the delegation. That inode would not show a revocation, so the mount
@@ -27,9 +30,9 @@ class LocalLockTable:
     """The locks of a file, from the request to take them over until they have been returned.
 
     Attributes:
-        held: The locks. They may be used and changed only before `valid_until`.
+        held: The locks. They may be used and changed only before the monotonic time `valid_until`.
         descriptor: The file in which they are saved for the next data process, or -1.
-        changed: Wakes up the requests that wait for the reply to that request, or for the return.
+        changed: Wakes up the lock requests that wait until the locks have been taken over or returned.
         ending: Set to return the locks early.
     """
 
@@ -53,10 +56,9 @@ class Delegation:
         is_recalled: Whether a recall is being handled.
         returns_in_progress: The number of requests that are returning the delegation.
         paused_until: The time before which it is not requested.
-        requesting: Held during a request for it. That request says whether the mount has delayed writes, so none may
-            be added until it has been answered.
-        deferred_unlocks: The number of exclusive locks that were released without writing back the pages of mappings,
-            since those were last written back. Such pages are delayed writes, like staged ones.
+        requesting: Held during `AcquireDelegation`. That says whether the mount has delayed writes, so none may be
+            added until it has been answered.
+        deferred_unlocks: The number of deferred unlocks since the pages of mappings were last written back.
         locks: The file's locks, or None if the metaserver manages them.
     """
 

@@ -136,7 +136,7 @@ class Filesystem:
         self.undelegated_writes = 0
         """The number of writes that were committed at once, because another mount was using the file."""
         self.expects_writes = True
-        """Whether the last file that was closed after opening it for writing had content, as a new one probably will.
+        """Whether new files will probably be written, because the last one closed by a writer had content.
 
         Only then is a new file delegated at once, because an empty one needs a command to return the delegation.
         """
@@ -416,7 +416,7 @@ class Filesystem:
             self._write_errors.raise_for_write(handle)
 
     async def write_back(self, request_id: int, ino: int, offset: int, data: memoryview, flags: int) -> None:
-        """Write dirty pages of a mapping. No application receives the result, so a failure is recorded for fsync."""
+        """Handle the kernel's write-back of mapped pages. A failure is recorded for fsync to report."""
         # The write has no handle, so do for all handles of the file what `write` does for one.
         self._write_errors.clear_reported(ino)
         try:
@@ -503,6 +503,7 @@ class Filesystem:
         self._write_errors.raise_for_close(handle)
 
     def _has_other_writer(self, ino: int, handle: int) -> bool:
+        """Return whether a file has a writable handle other than `handle`, or any at all if that is 0."""
         return any(may_write(other) and other != handle for other in self.handles.by_inode.get(ino, ()))
 
     async def sync(self, ino: int, handle: int = 0) -> None:
@@ -643,12 +644,13 @@ class Filesystem:
             await file.flush()
 
     async def _write_back_mappings(self, file: OpenFile) -> None:
+        """Make the kernel send the pages that mappings have changed, which completes the deferred unlocks."""
         inode = file.content.inode
         is_empty = inode is not None and not file.local_view(inode).size
         deferred_unlocks = file.delegation.deferred_unlocks
         if self._may_be_mapped(file.ino) and not is_empty:
             await self.pages.write_back(file.ino)
-        # The pages of a later unlock may have missed this.
+        # An unlock that was deferred meanwhile may have pages that this write-back has missed.
         if file.delegation.deferred_unlocks == deferred_unlocks:
             self._set_deferred_unlocks(file, 0)
 
@@ -667,6 +669,7 @@ class Filesystem:
         """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes."""
         assert inode is not None
         with self.using(inode.ino) as file:
+            # This makes it the newest known inode, with which `update` compares the pages.
             self.local_view(inode)
             await self.pages.update(file)
 

@@ -53,7 +53,7 @@ class HandleTable:
         reported: The handles in `errors` whose fsync has returned the error.
         failed_write: The handles in `errors` for which a write has returned the error in this process.
         inode_errors: The errno for each inode whose dropped writes no fsync in this mount has reported yet.
-        deferred_pages: The open inodes with `Delegation.deferred_unlocks`.
+        deferred_pages: The open inodes whose mapped pages an unlock has not written back. See `delegation`.
         inherited_appends: For each open inode, the last FUSE request whose append an earlier data process has staged,
             and may not have answered. There is only one, because the kernel sends a file's appends one at a time.
     """

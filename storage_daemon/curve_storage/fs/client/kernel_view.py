@@ -51,7 +51,7 @@ class KernelView:
         size: The file size that the kernel has last been given.
         is_size_exact: Whether the kernel is known to have the file's present size, and not merely to get it with the
             next attributes.
-        spared_checks: How many more of the kernel's checks before a read may be answered without attributes.
+        postponements: How many more times `PageCache.postpone_drop` may keep the kernel from dropping the pages.
         is_initialized: Whether the kernel has certainly dropped any older pages from before the file was opened. It
             does that at some time after the reply to the open.
         drop: The task that drops the pages last, until it has finished.
@@ -63,7 +63,7 @@ class KernelView:
         self.version: int = UNKNOWN_VERSION
         self.size = 0
         self.is_size_exact = False
-        self.spared_checks = 0
+        self.postponements = 0
         self.is_initialized = False
         self.drop: asyncio.Task[None] | None = None
         self.is_drop_queued = False

@@ -63,7 +63,12 @@ _log = logs.get("files")
 
 
 class _Activity:
-    """Tracks how often an open file is locked, to decide when to take over its locks. Times are monotonic."""
+    """Tracks how often an open file is locked, to decide when to take over its locks. Times are monotonic.
+
+    Attributes:
+        is_taking: Whether `_manage_locks` is running, from before the locks are taken over until after their return.
+        is_sqlite: Whether any request was for an SQLite lock. See `TakeLocks`.
+    """
 
     def __init__(self) -> None:
         self.requests: deque[float] = deque(maxlen=MIN_REQUESTS)
@@ -247,9 +252,9 @@ class LocalLocks:
         table = LocalLockTable()
         with self._filesystem.using(command.ino) as file:
             file.delegation.locks = table
-        self._filesystem.start(self._return_unknown(command, table))
+        self._filesystem.start(self._return_and_forget(command, table))
 
-    async def _return_unknown(self, command: ReturnLocks, table: LocalLockTable) -> None:
+    async def _return_and_forget(self, command: ReturnLocks, table: LocalLockTable) -> None:
         with self._filesystem.using(command.ino) as file:
             try:
                 await self._send_return(command)

@@ -217,7 +217,7 @@ class LockManager:
         self._refused_owners.pop(ino, None)
 
     async def _send_writes(self, ino: int, released: FileLock | None) -> None:
-        """Send what the next holder must see, before the range of `released` or, if that is None, any is unlocked."""
+        """Send what the next holder must see, before an unlock. `released` is its range, or None for all ranges."""
         await self._flush(ino)
         await self._flush_database(ino, released)
         await self._metadata.flush_journals(ino)

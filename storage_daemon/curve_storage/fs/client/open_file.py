@@ -150,7 +150,7 @@ class OpenFile:
 
     @property
     def has_delayed_writes(self) -> bool:
-        """Whether there may be data that applications expect other mounts to see, but that is not committed."""
+        """Whether the file has staged writes, or mapped pages that an unlock has not written back."""
         return bool(self.staging_files) or self.delegation.deferred_unlocks > 0
 
     @property
@@ -173,9 +173,8 @@ class OpenFile:
         async with delegation.requesting:
             requested_at = now()
             # Another request may have got it during the wait.
-            if not (
-                (self.is_delegated and delegation.is_confirmed(requested_at)) or delegation.is_paused(requested_at)
-            ):
+            is_held = self.is_delegated and delegation.is_confirmed(requested_at)
+            if not is_held and not delegation.is_paused(requested_at):
                 await self._request_delegation(requested_at)
         return self.may_stage
 
@@ -185,7 +184,8 @@ class OpenFile:
         if reply.inode is not None:
             self._record_change(reply.inode, is_in_page_cache=False)
             self.delegation.on_confirmed(requested_at)
-        # A write cannot wait for pages to be written back, so that is left to the other mount's recall.
+        # EBUSY means that the delegation was granted, but must be returned because another mount has the file open. A
+        # write cannot wait for mapped pages to be written back, so if there are any, that mount must recall it.
         elif reply.errno and not self.delegation.deferred_unlocks:
             await self.return_delegation(is_contended=True)
         else:
@@ -223,7 +223,7 @@ class OpenFile:
         return failure
 
     def _returned_by(self, staging_file: StagingFile) -> int:
-        """Return `Write.returned_by` for the last command of a staging file."""
+        """Return the session ID if a staging file's last command also returns the delegation, and otherwise 0."""
         is_last = staging_file is self.staging_files[-1] and self.delegation.locks is None
         return self._metadata.session if is_last and self.delegation.returns_in_progress else 0
 
@@ -345,7 +345,7 @@ class OpenFile:
         return data[offset - start : offset - start + size]
 
     async def flush(self, up_to: StagingFile | None = None) -> None:
-        """Commit all earlier writes, so that everyone who opens the file afterwards sees them.
+        """Upload and commit all writes that were staged before this call.
 
         With `up_to`, commit only up to that full staging file, and nothing if it has already been attempted. Raises
         OSError or CurveError if the writes were dropped.

@@ -10,7 +10,7 @@ open. The mount learns of a new version in two ways:
   that reply. This covers read(2) even if the mount was frozen or cut off from the leader, or could not wait for the
   kernel in `revalidate`.
 
-The kernel also drops all pages when it sees a new mtime, even after its own write. `spare_pages` postpones that.
+The kernel also drops all pages when it sees a new mtime, even after its own write. `postpone_drop` postpones that.
 
 The kernel pads the last page of a file with zeros. If the file grows while that page is cached, readers get the padding
 as content. The pages must therefore be dropped before the kernel learns of a larger size that it did not write itself.
@@ -264,7 +264,7 @@ class PageCache:
         if file is None or file.content.inode is None:
             return
         view = file.kernel_view
-        view.spared_checks = 0
+        view.postponements = 0
         view.is_size_exact = self.is_current(inode.ino) and (view.is_size_exact or not file.changes_in_progress)
         if inode.size >= view.size:
             await self.update(file)
@@ -280,7 +280,7 @@ class PageCache:
     # ---- Writes of this mount
 
     def writing(self, ino: int, offset: int, data: memoryview, *, is_cached: bool) -> UnansweredWrite:
-        """Return a context manager for the time until a write is answered. `is_cached` says if the pages have it."""
+        """Return a context manager that records a write as unanswered, if its data is in the pages (`is_cached`)."""
         file = self._files.get(ino)
         return UnansweredWrite(file.kernel_view.writes if is_cached and file is not None else [], offset, data)
 
@@ -309,7 +309,7 @@ class PageCache:
             # The pages include this write. It also keeps one of them locked, so dropping them would deadlock.
             view.is_initialized = True
             view.size = max(view.size, end)
-            view.spared_checks = view.size // _BYTES_PER_CHECK
+            view.postponements = view.size // _BYTES_PER_CHECK
         elif self.has_caching_handle(ino):
             # The write has bypassed the pages that other handles have cached.
             await self._drop_pages(ino)
@@ -317,19 +317,20 @@ class PageCache:
             # There may be pages from an earlier open, which the next open must not keep.
             view.is_initialized = False
 
-    def spare_pages(self, ino: int) -> Inode | None:
-        """Make the kernel ignore the reply to its check before a read, if only its own writes have changed the file.
+    def postpone_drop(self, ino: int) -> Inode | None:
+        """Keep the kernel from dropping a file's pages because of the new mtime of its own writes.
 
-        It then keeps its pages, but checks again before the next read. That ends when these checks have cost as much as
-        fetching the file again would. Returns an inode for the reply, or None if the kernel needs the real attributes.
+        Call it when the kernel checks the attributes before a read. The kernel then ignores the reply and keeps its
+        pages, but checks again before the next read. That ends when these checks have cost as much as fetching the file
+        again would. Returns an inode for that ignored reply, or None if the kernel needs the real attributes.
         """
         file = self._files.get(ino)
-        if file is None or not (file.kernel_view.spared_checks and file.kernel_view.is_size_exact):
+        if file is None or not (file.kernel_view.postponements and file.kernel_view.is_size_exact):
             return None
         # Only the delegation shows, without a request, that no other mount has changed the file.
         if not (file.may_stage and self.is_current(ino)):
             return None
-        file.kernel_view.spared_checks -= 1
+        file.kernel_view.postponements -= 1
         # The kernel discards a reply if the inode was invalidated after the request began.
         self.kernel.invalidate_attributes(ino)
         return file.local_view(file.content.known_inode())

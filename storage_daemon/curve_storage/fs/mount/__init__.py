@@ -8,7 +8,7 @@ what it has cached, and invalidates that when the metaserver reports a change.
   `lock_ops`.
 - `metadata_replies`, `replies`: encode replies.
 - `kernel_cache`, `cached_names`: the attributes and names that the kernel has cached, and their invalidation.
-- `invalidation_poller`: receives invalidations from the metaservers.
+- `invalidation_poller`: receives invalidations and the recalls of delegations from the metaservers.
 - `recent_listings`: answers repeated listings and lookups of missing names.
 - `pending_replies`: finds out when the kernel has processed a reply.
 - `moved_directories`: keeps `..` correct in a directory that another mount has moved.

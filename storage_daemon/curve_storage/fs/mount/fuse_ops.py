@@ -294,8 +294,8 @@ class FilesystemOperations(Operations):
     async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         caching = self._cache.begin(request)
         # The kernel names a handle when it checks the attributes for itself, and not for stat(2).
-        if body and body[0] & _GETATTR_FH and (spared := self._files.pages.spare_pages(ino)) is not None:
-            return replies.attributes(spared, 0.0)
+        if body and body[0] & _GETATTR_FH and (ignored := self._files.pages.postpone_drop(ino)) is not None:
+            return replies.attributes(ignored, 0.0)
         # An inode that another mount keeps changing is not cached for a while, so that those changes need not wait.
         # Those of an open file wait in any case.
         may_cache = ino in self._files.handles.by_inode or self._cache.may_cache_getattr(ino)

@@ -12,6 +12,7 @@ for the inodes that it lists as unfinished:
 
 A poll also has the list of open files if that has changed. The mount *revalidates* such a file when it is invalidated,
 which drops its pages if the content has changed. After a *gap* in the polls, or a change of leader, it revalidates all.
+A reply also names the files whose delegations have been recalled.
 
 A partition is addressed by one of its inode numbers, `partition_ino`.
 """

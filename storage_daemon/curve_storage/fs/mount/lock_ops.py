@@ -19,7 +19,7 @@ class LockOperations:
     """The handlers of GETLK, SETLK and SETLKW.
 
     Attributes:
-        on_database_refused: Called with the inode number of a database's lock file that another mount is using.
+        on_database_refused: Called with the inode number of a database that another mount is using, or its lock file.
     """
 
     def __init__(self, locks: LockManager) -> None:

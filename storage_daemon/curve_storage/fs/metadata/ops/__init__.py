@@ -6,8 +6,9 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `content`: writes, truncation and fallocate(2), on top of `slices`, `zeroing`, `preallocation` and `file_charges`.
 - `compaction`: replacing fragmented slices.
 - `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
-- `leases`, `journaled`, `journal_replay`: exclusive access by one mount, the commands that it may then apply locally,
-  and their later replay on the metaservers. `lease_ahead`: leasing the inodes that a mount will need next.
+- `leases`, `journaled`, `journal_replay`: write leases, the commands that their holder may apply locally, and their
+  later replay on the metaservers. `lease_ahead`: leasing the inodes that a mount will need next.
+- `delegations`: the one mount that may delay its writes to a file, and grant its locks.
 - `read_leases`: shared access, under which mounts cache what they have read.
 - `exclusive_access`: the one mount that may give a directory to pods for writing.
 - `gc`: garbage collection, which works through the queues `unlinked_inodes` and `garbage_slices`.

@@ -1,8 +1,8 @@
 """Grant and end delegations. Only the holder of a file's delegation may delay its writes or grant its locks.
 
 The inode names that mount in `delegated_to`. Any request of another mount that would return the inode is blocked. Its
-sender *recalls* the delegation, and repeats the request when the holder has sent both and returned it. A
-listing is not blocked, and its reader does not use the attributes of such entries.
+sender *recalls* the delegation, and repeats the request when the holder has sent its writes and locks, and has
+returned it. A listing is not blocked, and its reader does not use the attributes of such entries.
 
 A grant changes the inode. Like any change, it therefore ends the read leases on the file, and returns only when other
 kernels have dropped its attributes. The leader refuses it while another mount has the file open.

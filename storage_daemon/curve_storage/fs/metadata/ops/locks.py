@@ -10,8 +10,8 @@ If that is revoked before the locks are returned, the mount counts as holding ex
 
 A *database lock* (see `fs.protocol.database_locks`) is granted to one mount at a time, even if it is shared. The locks
 on a database's lock file stay until their session has ended. Revoking them would not stop the old holder, which writes
-to the database's other files, and may take no further lock before it does. For the same reason, a
-session that may have an exclusive *SQLite lock* keeps its locks on that file until it has ended.
+to the database's other files, and may take no further lock before it does. For the same reason, a session that may
+have an exclusive *SQLite lock* keeps its locks on that file until it has ended.
 
 A *session* is the record of one mount. It has *expired* if the mount has sent no command for SESSION_TTL, and it
 becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.

@@ -33,8 +33,8 @@ class DelegationReply(Reply):
 class AcquireDelegation(BaseCommand[InodeReply], tag=180):
     """Delegate a file to the sender, whose ID is `session`, or confirm that it still has the delegation.
 
-    If another mount has the file open, the reply has no inode. It also has EBUSY if the leader has found that out only
-    after applying the command. The sender must then return the delegation.
+    A reply without an inode refuses it, normally because another mount has the file open. If the leader has found that
+    out only after applying the command, the reply has the errno EBUSY, and the sender must return the delegation.
 
     A sender that still `has_delayed_writes` is refused too if those are no longer accepted. They would otherwise pass
     for writes under the new delegation.

@@ -1,9 +1,7 @@
 """Requests for advisory flock(2) and fcntl(2) locks.
 
 A mount that has a file's delegation can take over its locks, which are then *local*: it grants them without asking the
-metaserver. In the `traits`, `under_lease` says what a mount with a write lease on the file does: send its journal and
-give up the lease before the command (RELEASE_FIRST), or send the command at once (KEEP_LEASE). `when_full` refers to a
-metaserver's disk. `attributes` explains the other traits.
+metaserver. See `fs.metadata.ops.locks` for the rules, and `traits` for how mounts and metaservers treat each request.
 """
 
 from __future__ import annotations
@@ -27,13 +25,14 @@ from curve_storage.fs.protocol.requests.traits import (
 MAX_LOCAL_LOCKS: Final = 16
 """The most locks that a file may have while they are local."""
 DATABASE_IN_USE: Final = errno.ETXTBSY
-"""The errno with which `SetLock` and `GetLock` refuse a database lock that another mount has. See `database_locks`."""
+"""The errno with which `SetLock` and `GetLock` refuse a lock on a database that another mount is using."""
 WAITER_FIRST: Final = errno.EINPROGRESS
 """The errno with which `SetLock` refuses a free lock, because it is a waiter's turn. Like EAGAIN, it is raised as
 BlockingIOError."""
 WAITER_TTL: Final = 1.0
 """Seconds after its last `WatchLocks` for which the waiters of a mount keep others from getting their locks."""
 MAX_WAITERS_AHEAD: Final = 16
+"""The most earlier waiters that the leader adds to one `SetLock`."""
 
 
 class LockWaiter(Struct, array_like=True):
@@ -80,6 +79,7 @@ class SetLock(BaseCommand[InodeReply], tag=15):
     """Acquire a lock, or unlock its range if `release` is set. Fails with EAGAIN if another owner holds it.
 
     Like `CloseLocks` and `GetLock`, it fails with EALREADY if the calling mount has taken over the file's locks.
+    Acquiring can also fail with DATABASE_IN_USE, with ENOLCK, or with EIO if a lock of the mount has been revoked.
 
     Attributes:
         waiter: The ID of the `LockWaiter` whose turn it is, or 0 for a new request.
