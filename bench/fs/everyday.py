@@ -1,7 +1,7 @@
 """Count the bytes and the Raft commands of everyday work on files: `python -m bench.fs.everyday [JOB ...]`.
 
 Each job uses two mounts of one file system on a playground, with an object store on a volume. Downloads are compared
-with what the kernel has asked the mount for, which includes the kernel's own read-ahead, as on a local disk. The counts
+with what the program has read, and with what the kernel has requested, which includes the kernel's read-ahead. The counts
 depend little on other load, except that a slow job sends more batches of its journal. The exit status is 1 if a goal is
 missed.
 """
@@ -77,9 +77,10 @@ class Jobs:
         work()
         return Cost(*(now - earlier for now, earlier in zip(self._totals(), before, strict=True)))
 
-    def _count_downloads(self, what: str, work: Callable[[], object]) -> Row:
+    def _count_downloads(self, what: str, bytes_read: int, work: Callable[[], object]) -> Iterator[Row]:
         cost = self._measure(work)
-        return Row.ratio(f"{what}: downloaded / requested", cost.downloaded, cost.requested, "MiB", _MAX_BYTES_RATIO)
+        yield Row.ratio(f"{what}: downloaded / read", cost.downloaded, bytes_read / MiB, "MiB", _MAX_BYTES_RATIO)
+        yield Row.ratio(f"{what}: downloaded / requested", cost.downloaded, cost.requested, "MiB", _MAX_BYTES_RATIO)
 
     def _count_commands(self, what: str, units: int, work: Callable[[], object]) -> Row:
         commands = self._measure(work).commands
@@ -96,7 +97,7 @@ class Jobs:
                     file.read(512)
                     file.read(100 * KiB)
 
-        yield self._count_downloads("32 records of 100 KiB", read)
+        yield from self._count_downloads("32 records of 100 KiB", 32 * (512 + 100 * KiB), read)
 
     def streams(self) -> Iterator[Row]:
         """Twelve programs on one node each read a different file from start to end, at the same pace."""
@@ -111,7 +112,8 @@ class Jobs:
                     barrier.wait()
 
         with ThreadPoolExecutor(len(names)) as pool:
-            yield self._count_downloads("12 sequential readers", lambda: list(pool.map(stream, names)))
+            total = len(names) * 8 * MiB
+            yield from self._count_downloads("12 sequential readers", total, lambda: list(pool.map(stream, names)))
 
     def mapped_model(self) -> Iterator[Row]:
         """Four workers start one after another, and each maps the same unchanged file and keeps it mapped."""

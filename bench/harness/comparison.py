@@ -29,6 +29,9 @@ _SPEEDUPS = {
     title("read_4k_qd1"): 1.3,
     two_mount_jobs.ONE_WRITER: 1.6,
     two_mount_jobs.FOUR_WRITERS: 1.6,
+    two_mount_jobs.WARM_GIT_STATUS: 1.5,
+    two_mount_jobs.SQLITE_COMMITS: 1.2,
+    **dict.fromkeys(two_mount_jobs.LOADER_EPOCHS, 1.5),
 }
 _LARGE_FILE_WRITES = (two_mount_jobs.ONE_WRITER, two_mount_jobs.FOUR_WRITERS)
 

@@ -29,6 +29,9 @@ from curve_storage.units import KiB, MiB
 T = TypeVar("T")
 ONE_WRITER = "1 MiB writes and fsync (MiB/s)"
 FOUR_WRITERS = "1 MiB writes, four writers (MiB/s)"
+WARM_GIT_STATUS = "git status, warm (files/s)"
+SQLITE_COMMITS = "SQLite commits (1/s)"
+LOADER_EPOCHS = ("Data loader, first epoch (files/s)", "Data loader, second epoch (files/s)")
 _BLOCK = random.Random(1).randbytes(MiB)
 _MAX_TREE_FILES = 1200
 _WORKERS = 4
@@ -278,7 +281,7 @@ def git(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
     time.sleep(1)
     _git(first / "clone", "status")
     sync_directory(first / "clone" / ".git")
-    yield Step("git status, warm (files/s)", runs * len(sources), lambda: status(first, runs))
+    yield Step(WARM_GIT_STATUS, runs * len(sources), lambda: status(first, runs))
     yield Step("git status, other mount, cold (files/s)", len(sources), lambda: status(second, 1))
     yield Step("git status, other mount, warm (files/s)", runs * len(sources), lambda: status(second, runs))
 
@@ -293,7 +296,7 @@ def sqlite(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
             for _ in range(count):
                 database.execute("INSERT INTO events VALUES (?)", (_BLOCK[:200],))
 
-        yield Step("SQLite commits (1/s)", count, commit)
+        yield Step(SQLITE_COMMITS, count, commit)
     with closing(sqlite3.connect(second / "database")) as database:
         _verify(database.execute("SELECT count(*) FROM events").fetchone() == (count,), second)
 
@@ -332,9 +335,9 @@ def data_loader(first: Path, second: Path, scale: float = 1) -> Iterator[Step]:
 
     _in_parallel(write, range(count))
     sync_directory(first)
-    for epoch in "first", "second":
+    for epoch in LOADER_EPOCHS:
         order = rng.sample(range(count), count)
-        yield Step(f"Data loader, {epoch} epoch (files/s)", count, partial(_in_parallel, read, order))
+        yield Step(epoch, count, partial(_in_parallel, read, order))
 
 
 _DEFAULT = (
