@@ -11,6 +11,8 @@ import pytest
 from curve_storage.block.chunkserver.copyset import raft_snapshot_source
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.block.chunkserver.integrity import verified_read
+from curve_storage.block.chunkserver.integrity.repair import Repairer
 from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import Unavailable
 from curve_storage.units import BLOCK_SIZE
@@ -60,6 +62,54 @@ async def test_receiver_keeps_good_block_when_snapshot_has_corrupt_one(group: Gr
     group.replicas.down = {3}
     await copied(group.mine, group.machines[2])
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, (1, 2, 3, 4, 5, 6, 77, 8)))
+
+
+async def read_from_receiver(group: Group, first: int, count: int) -> bytes:
+    repairer = Repairer(2, group.replicas, sleep=group.sleep)
+    return bytes(await verified_read.read(group.machines[2], 1, first * BLOCK_SIZE, count * BLOCK_SIZE, repairer))
+
+
+@pytest.mark.parametrize("damage", ["bad block", "wrong checksum", "lost file"])
+async def test_receiver_keeps_the_last_copy_of_a_block_in_a_chunk_that_has_not_changed(
+    group: Group, damage: str
+) -> None:
+    """The chunk is sent only because the receiver lacks another of its blocks."""
+    group.write(1, 0, 11, 12, 13)
+    group.write(2, 0, 21, nodes=(1, 3))
+    group.machines[2].chunks.get(1).mark_bad([2])
+    file = group.mine.chunks.get(1)
+    if damage == "bad block":
+        file.mark_bad([0])
+    elif damage == "wrong checksum":
+        file.table[0] ^= 4
+    else:
+        file.mark_all_bad()
+    group.replicas.down = {3}
+    await copied(group.mine, group.machines[2])
+    assert await read_from_receiver(group, 0, 2) == block(11) + block(12)
+    assert await read_from_receiver(group, 3, 1) == bytes(BLOCK_SIZE)
+    assert group.machines[2].chunks.get(1).bad == ({2} if damage == "lost file" else set())
+    assert bytes(await group.read(1, 0, 2)) == block(11) + block(12)
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_receiver_keeps_the_last_copy_of_a_block_that_it_has_only_as_a_deferred_write(
+    group: Group, monkeypatch: pytest.MonkeyPatch, has_changed: bool
+) -> None:
+    group.write(1, 0, 11, 12)
+    descriptor = group.machines[2].chunks.get(1).fd
+    with monkeypatch.context() as patch:
+        refuse_writes(patch, lambda *place: place == (descriptor, DATA_START))
+        group.write(1, 0, 111)
+        group.write(1 if has_changed else 2, 1, 22, nodes=(1, 3))
+        if has_changed:
+            group.rot(1, 0)
+        else:
+            group.mine.chunks.get(1).mark_bad([0])
+        group.replicas.down = {3}
+        assert group.machines[2].deferred.chunks() == [1]
+    await copied(group.mine, group.machines[2])
+    assert await read_from_receiver(group, 0, 1) == block(111)
 
 
 async def test_bad_block_is_repaired_before_it_is_sent_although_its_chunk_has_a_deferred_write(

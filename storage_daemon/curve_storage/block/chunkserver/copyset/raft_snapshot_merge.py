@@ -1,9 +1,12 @@
-"""Complete a partially sent chunk of a Raft snapshot with the unchanged blocks from the receiver's old file.
+"""Complete a chunk of a Raft snapshot with blocks that the receiver has already.
 
 A Raft snapshot is a copy of a replica for a member that cannot catch up from the log. For a chunk
 of which the receiver has an older version, the sender may send the checksums of all blocks, but the data of only the
 changed ones. It knows from the log that the others have not changed. Their checksums are compared only to detect local
 corruption.
+
+A chunk that has not changed at all is sent only if the receiver lacks some of its blocks. The sender may lack others,
+so `keep_local_blocks` fills those in.
 
 A chunk file consists of a header page, a table with the checksum of each block, and the data from `DATA_START` on. An
 entry of 0 means that the block has no checksum, so a checksum that happens to be 0 is stored as 1.
@@ -12,12 +15,16 @@ entry of 0 means that the block has no checksum, so a checksum that happens to b
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import errno
+import os
+from collections.abc import Callable, Collection
+from pathlib import Path
 
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import block_runs
+from curve_storage.block.chunkserver.disk.checked_read import read_checked
 from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
     DATA_START,
@@ -111,6 +118,64 @@ class ChunkMerger:
                     where=self._copyset.path.name,
                     todo="The snapshot is retried automatically",
                 )
+
+
+async def read_local(copyset: Copyset, chunk_id: int, first: int, count: int) -> tuple[bytearray, list[int]]:
+    """Read blocks of this replica, including its deferred writes. Return the data and the blocks that are bad.
+
+    Raises:
+        DiskFailed: The read failed.
+        Unavailable: The replica was removed.
+    """
+    offset, length = first * BLOCK_SIZE, count * BLOCK_SIZE
+    while True:
+        await copyset.chunks.prefetch(chunk_id, copyset.context.io)
+        file = copyset.chunks.get(chunk_id)
+        if file is None:
+            unknown = range(first, first + count) if chunk_id in copyset.chunks.missing_chunks else ()
+            return copyset.deferred.overlay(chunk_id, offset, bytes(length), unknown)
+        data, bad = await read_checked(copyset.context.threads, file, offset, length)
+        if data is not None:
+            return copyset.deferred.overlay(chunk_id, offset, data, bad)
+
+
+async def keep_local_blocks(
+    copyset: Copyset, chunk_id: int, path: Path, corrupt: Collection[int], check_not_aborted: Callable[[], None]
+) -> None:
+    """Replace the bad blocks of the received file at `path` with this replica's intact ones, which must be current.
+
+    `corrupt` has the blocks that did not match their checksums when they arrived. The caller syncs the file.
+
+    Raises:
+        Aborted: The snapshot was aborted.
+        DiskFailed, StoreReadOnly: A read or write failed.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        received = await loop.run_in_executor(copyset.context.io, ChunkFile.open, path, copyset.group, chunk_id)
+        for first, count in block_runs(received.bad.union(corrupt), _MAX_RUN_BLOCKS):
+            data, bad = await read_local(copyset, chunk_id, first, count)
+            # The files of an aborted snapshot are given to other chunks.
+            check_not_aborted()
+            for block in sorted(set(range(first, first + count)).difference(bad)):
+                start = (block - first) * BLOCK_SIZE
+                if not _is_written(copyset, chunk_id, block):
+                    received.discard(block * BLOCK_SIZE, BLOCK_SIZE)
+                elif not received.write(block * BLOCK_SIZE, data[start : start + BLOCK_SIZE]):
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            received.flush()
+    except OSError as error:
+        check_not_aborted()
+        raise disk_failed(error, path) from error
+
+
+def _is_written(copyset: Copyset, chunk_id: int, block: int) -> bool:
+    """Return whether an intact block of this replica has data, as opposed to being unwritten or discarded."""
+    for change in reversed(copyset.deferred.changes_of(chunk_id)):
+        if block in change.blocks:
+            return change.data is not None
+    file = copyset.chunks.get(chunk_id)
+    return file is not None and bool(file.table[block])
 
 
 def _copy(old_file: ChunkFile, handle: FileHandle, first: int, table: memoryview) -> list[int]:

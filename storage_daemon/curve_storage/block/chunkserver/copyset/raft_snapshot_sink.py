@@ -20,6 +20,7 @@ A *deferred* write is committed, but is in no chunk file yet, because the disk h
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 from crc32c import crc32c
@@ -33,7 +34,7 @@ from curve_storage.block.chunkserver.copyset.chunk_directory import (
 )
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState
 from curve_storage.block.chunkserver.copyset.raft_snapshot_incoming import IncomingDirectory, chunk_id_of
-from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
+from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger, keep_local_blocks, read_local
 from curve_storage.block.chunkserver.copyset.raft_snapshot_space import ReceiverSpace
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import (
@@ -45,7 +46,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import (
 )
 from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.consensus.api import Buffer, SnapshotPiece
-from curve_storage.errors import Aborted, InvalidArgument, NewerVersion
+from curve_storage.errors import Aborted, Corruption, InvalidArgument, NewerVersion
 from curve_storage.replica_server.disk.errors import data_lost, disk_failed
 from curve_storage.replica_server.snapshot_install import UNCHANGED, complete, make_ready, retry_until_space
 from curve_storage.units import BLOCK_SIZE
@@ -65,6 +66,12 @@ class CopysetSink:
         self._head = bytearray(DATA_START)
         # Copies the other blocks from the old file, if the chunk that is being received is partial.
         self._merger: ChunkMerger | None = None
+        # The chunk that is being received, and those of its blocks that did not match their checksums.
+        self._receiving: int | None = None
+        self._corrupt: set[int] = set()
+        self._held_index = copyset.applied
+        # The chunks that have not changed since that index. One is sent only if this replica lacks a part of it.
+        self._unchanged: set[int] = set()
         self.held = ReceiverState(copyset.applied, frozenset(self._lacking())).encode()
         """What this replica has already, from which the sender builds the delta."""
 
@@ -125,6 +132,8 @@ class CopysetSink:
             self.abort()
             raise disk_failed(error, path) from error
         self._head[:] = bytes(DATA_START)
+        self._receiving = chunk_id
+        self._corrupt = set()
         if chunk_id in self._load_partial_chunks():
             # The merger aborts if the log has meanwhile taken this replica, and its old file, past the snapshot.
             self._merger = ChunkMerger(self._copyset, chunk_id, handle, self._head, incoming.check_not_overtaken)
@@ -159,17 +168,22 @@ class CopysetSink:
         return self._partial_chunks
 
     async def _finish_chunk(self) -> None:
-        """Complete the last chunk received in an incremental snapshot with the unchanged blocks from its old file.
+        """Complete the last chunk received in an incremental snapshot with the unchanged blocks of this replica.
 
         Raises:
-            Aborted, DiskFailed: The merge failed. It fails again if the sender repeats the next piece.
+            Aborted, DiskFailed, StoreReadOnly: The merge failed. It fails again if the sender repeats the next piece.
         """
         if self._merger is not None:
             await self._merger.fill()
             self._merger = None
+        chunk_id = self._receiving
+        if chunk_id is not None and chunk_id in self._unchanged:
+            path = self._incoming.path / chunk_file_name(chunk_id)
+            await keep_local_blocks(self._copyset, chunk_id, path, self._corrupt, self._incoming.check_not_aborted)
+        self._receiving = None
 
     async def _verify_piece(self, piece: SnapshotPiece) -> Buffer:
-        """Return a snapshot piece's data, with blocks that fail their checksum taken from the local file.
+        """Return a snapshot piece's data, with blocks that fail their checksum taken from this replica.
 
         A local block is used only if it matches the sender's checksum. A block that differs from the checksum table
         that was sent before it is either corrupt on the sender or was rewritten since. In the second case, the log
@@ -188,39 +202,46 @@ class CopysetSink:
         wrong = [block for block, entry in enumerate(table) if entry and not _matches(data, block, entry)]
         if not wrong:
             return data
-        return await self._repair_from_old_file(piece, wrong, table)
+        return await self._repair_from_local_copy(piece, wrong, table)
 
-    async def _repair_from_old_file(self, piece: SnapshotPiece, wrong: list[int], table: memoryview) -> Buffer:
+    async def _repair_from_local_copy(self, piece: SnapshotPiece, wrong: list[int], table: memoryview) -> Buffer:
         """Return a piece's data, with each `wrong` block replaced by the local one if that has the checksum in `table`.
 
-        Blocks are counted from the start of the piece.
+        Blocks are counted from the start of the piece. Those that stay wrong are added to `_corrupt`.
         """
-        start = piece.offset - DATA_START
-        data = memoryview(piece.data)
-        io = self._copyset.context.io
-        chunk_id = chunk_id_of(piece.name)
-        await self._copyset.chunks.prefetch(chunk_id, io)
-        old_file = self._copyset.chunks.get(chunk_id)
-        if old_file is None:
-            return data
-        old = memoryview(await asyncio.get_running_loop().run_in_executor(io, old_file.read_blocking, start, len(data)))
-        repaired = bytearray(data)
+        first = (piece.offset - DATA_START) // BLOCK_SIZE
+        local, _bad = await read_local(self._copyset, chunk_id_of(piece.name), first, len(table))
+        old = memoryview(local)
+        repaired = bytearray(piece.data)
         for block in wrong:
             if _matches(old, block, table[block]):
                 place = slice(block * BLOCK_SIZE, (block + 1) * BLOCK_SIZE)
                 repaired[place] = old[place]
+            else:
+                self._corrupt.add(first + block)
         return repaired
 
     def _read_checkpoint_once(self) -> None:
-        """Take the snapshot's log index and the sender's deferred writes from the checkpoint file.
+        """Take the snapshot's log index, the sender's deferred writes and the unchanged chunks from the small files.
 
-        If its format is unknown, this raises NewerVersion before gigabytes of chunks are transferred.
+        If the checkpoint's format is unknown, this raises NewerVersion before gigabytes of chunks are transferred.
         """
         text = self._small_files[checkpoint.FILE]
         if not self._incoming.index and text:
             meta = checkpoint.decode(bytes(text), where=f"snapshot for {self._copyset.path.name}")
             self._incoming.index = meta.index
             self._space.sender_deferred.restore(meta.deferred)
+            self._unchanged = self._find_unchanged(meta)
+
+    def _find_unchanged(self, meta: CopysetMeta) -> set[int]:
+        """Return the chunks that are known not to have changed between this replica's log index and the snapshot's."""
+        where = self._incoming.path.name
+        # A full snapshot has no delta, and a newer version may encode the changes differently.
+        with suppress(Corruption):
+            delta = raft_snapshot_delta.decode_delta(bytes(self._small_files[raft_snapshot_delta.FILE]), where=where)
+            changes = change_index.decode(delta.changes, meta.group, meta.index, meta.term, where=where)
+            return changes.unchanged(meta.chunks, self._held_index)
+        return set()
 
     def _check_name_is_known(self, piece: SnapshotPiece) -> None:
         if parse_chunk_file_name(piece.name) is None:

@@ -12,8 +12,9 @@ the snapshot's index, which repeats every later change.
 
 This replica may itself lack data: a *bad* block is corrupt or absent here, and a *missing* chunk has no file here. The
 sender fetches such data from its peers first, so that the snapshot does not replace a good copy with a bad one. If a
-corrupt block cannot be fetched, the receiver keeps its own copy, provided that this matches the sender's checksum.
-Otherwise that copy may be outdated, so the block is bad on the receiver too until a peer can supply it.
+corrupt block cannot be fetched, the receiver keeps its own copy, provided that this matches the sender's checksum or
+that the chunk has not changed since. Otherwise that copy may be outdated, so the block is bad on the receiver too until
+a peer can supply it.
 """
 
 from __future__ import annotations
