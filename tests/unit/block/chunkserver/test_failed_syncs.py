@@ -239,6 +239,31 @@ async def test_deletion_is_applied_although_an_earlier_write_waits_for_a_checkpo
     assert not machine.chunks.ids()
 
 
+@pytest.mark.medium
+@pytest.mark.virtual_time
+async def test_entries_that_stop_waiting_for_a_checkpoint_do_not_use_up_the_descriptors(
+    tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The limit of open files may be a third of the process's descriptors."""
+
+    def no_space(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "full")
+
+    disk = parts.Disk(tmp_path, files=24, open_limit=6)
+    machine = disk.create()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwritev", no_space)
+        *writes, last = [parts.write(chunk, 0, block(chunk), chunk) for chunk in range(1, 19)]
+        for write in writes:
+            apply(machine, write)
+        applying = asyncio.ensure_future(apply_like_raft(machine, [last]))
+        await asyncio.wait([applying], timeout=40)
+        assert len(disk.files) < 3 * disk.open_limit
+    await machine.checkpoint()
+    await asyncio.wait_for(applying, 60)
+    assert all(content(machine, chunk, 0, BLOCK_SIZE) == block(chunk) for chunk in range(1, 19))
+
+
 async def test_repair_of_a_corrupt_block_by_a_killed_process_is_synced_before_a_peer_relies_on_it(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:

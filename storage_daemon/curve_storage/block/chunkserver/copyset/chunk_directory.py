@@ -274,6 +274,11 @@ class ChunkDirectory:
         """Whether the chunkserver has so many dirty files that log entries may open no more. See `OpenFiles`."""
         return self._files.is_exhausted
 
+    @property
+    def has_spare_descriptors(self) -> bool:
+        """Whether a log entry that has waited for a checkpoint in vain may open its files anyway."""
+        return not self._files.is_at_maximum
+
     def is_open(self, chunk: int) -> bool:
         return self._chunks.get(chunk) is not None
 

@@ -105,14 +105,15 @@ class FileOpener:
         """Wait until a checkpoint has made room for more dirty files, and then open `files`.
 
         After a timeout, they are opened anyway, because a later entry may be the deletion that lets checkpoints succeed
-        again. The next entry waits again, so the spare descriptors are used up only slowly.
+        again. The next entry waits again, so the spare descriptors are used up only slowly. Without any, there is no
+        timeout.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _CHECKPOINT_TIMEOUT
         timer = _SlowOpenTimer(self._chunks.group, self._on_slow)
         try:
             while self._chunks.must_wait_for_checkpoint and not self._chunks.removed:
-                if loop.time() >= deadline:
+                if loop.time() >= deadline and self._chunks.has_spare_descriptors:
                     log.warning(
                         "no checkpoint has made room for more open chunk files; exceeding the limit for one log entry",
                         group=self._chunks.group,

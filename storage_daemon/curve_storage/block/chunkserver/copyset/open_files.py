@@ -30,6 +30,8 @@ class OpenFiles:
        out of descriptors would stop the chunkserver. It happens only if checkpoints fail or take very long.
     4. On a full file system, even that sync can be impossible. At about three quarters above the limit, `is_exhausted`
        makes the log entries that need another file wait for a checkpoint, each for a limited time.
+    5. At about a quarter above twice the limit, `is_at_maximum` makes them wait for as long as it takes. The process
+       would soon run out of descriptors and exit, and a restart would replay the same entries.
     """
 
     def __init__(self, limit: int) -> None:
@@ -37,6 +39,7 @@ class OpenFiles:
         self.is_crowded = False
         self._hard_limit = limit + limit // 4 + 1
         self._exhausted_at = self._hard_limit + limit // 2 + 1
+        self._maximum = self._exhausted_at + limit // 2 + 1
         self._queue: OrderedDict[ChunkFile, FileOwner] = OrderedDict()
 
     def __len__(self) -> int:
@@ -45,6 +48,10 @@ class OpenFiles:
     @property
     def is_exhausted(self) -> bool:
         return self.is_crowded and len(self._queue) >= self._exhausted_at
+
+    @property
+    def is_at_maximum(self) -> bool:
+        return len(self._queue) >= self._maximum
 
     def has_room(self, count: int) -> bool:
         """Return whether `count` more files may be opened, without first calling `make_room`."""
