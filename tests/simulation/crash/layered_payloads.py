@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.consensus.entry import COMMAND, LogEntry
-from curve_storage.units import BLOCK_SIZE
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 from curve_storage.wire.messages import ChunkMeta
-from curve_storage.wire.snapshots import CutRequest
+from curve_storage.wire.snapshots import CloneRequest, CutRequest, RetireRequest
 from tests.simulation.crash import crash_sweep
 from tests.simulation.crash.member import GROUP, MEMBERS, Machine, Member, SweepOs, mounted
 from tests.simulation.crash.model import SPAN, Command
@@ -22,6 +22,8 @@ _RANGES = 3
 """The workload uses few ranges of each chunk, so that its commands often meet."""
 _MAX_CHUNKS = 14
 """The workload stops adding empty chunks at this number, because the disk has few files."""
+_EMPTY_CHUNKS = [(5, 500), (5, 501), (5, 503), (6, 600)]
+"""The (volume, chunk) pairs that are restored as zeros first. Only an empty chunk bypasses the WAL beside snapshots."""
 placed: Counter[str] = Counter()
 """How many payloads of each kind have bypassed the WAL in the sweeps of this process."""
 
@@ -33,25 +35,53 @@ class Fill(Command):
 
 @dataclass
 class RestoreState(SnapshotState):
-    """The expected state, including the (chunk, block) pairs that no longer wait for data from the backup."""
+    """The expected state during a restore, whose data also appears in the snapshots and clones that wait for it.
+
+    Attributes:
+        restored: The (chunk, block) pairs that no longer wait for data from the backup.
+        sources: The chunk whose data each cloned chunk waits for.
+    """
 
     restored: frozenset[tuple[int, int]] = frozenset()
+    sources: dict[int, int] = field(default_factory=dict)
 
     def after(self, command: Command) -> tuple[Any, str]:
         meta = command.meta
         if meta is None:
             return super().after(command)
         first = meta.offset // BLOCK_SIZE
-        blocks = [(meta.chunk, block) for block in range(first, min(first + meta.length // BLOCK_SIZE, SPAN))]
+        blocks = range(first, min(first + meta.length // BLOCK_SIZE, SPAN))
         if isinstance(command, Fill):
-            new = {at: number for at, number in zip(blocks, command.numbers, strict=True) if at not in self.restored}
-            state = self._noting(replace(self, blocks=self.blocks | new), meta.chunk, self.sn[meta.volume])
-            verdict = "apply"
-        else:
-            state, verdict = super().after(command)
+            numbers = dict(zip(blocks, command.numbers, strict=True))
+            snapshots = {key: each._filled(meta.chunk, numbers) for key, each in self.snapshots.items()}
+            return replace(self._filled(meta.chunk, numbers), snapshots=snapshots), "apply"
+        state, verdict = super().after(command)
         if verdict == "apply":
-            state = replace(state, restored=self.restored.union(blocks))
+            state = replace(state, restored=self.restored.union((meta.chunk, block) for block in blocks))
         return state, verdict
+
+    def _filled(self, chunk: int, numbers: dict[int, int]) -> RestoreState:
+        waiting = [each for each in {chunk, *self.sources} if self.sources.get(each, each) == chunk]
+        new = {(each, block): number for each in waiting for block, number in numbers.items()}
+        new = {at: number for at, number in new.items() if at not in self.restored}
+        return replace(self, blocks=self.blocks | new, restored=self.restored.union(new))
+
+    def _after_request(self, request: Any) -> Any:
+        state = super()._after_request(request)
+        match request:
+            case CloneRequest(ranges=[(chunk, 1, source)]):
+                origin: Any = self.snapshots[request.source_volume, request.snapshot]
+                restored = {(chunk, block) for each, block in origin.restored if each == source}
+                sources = state.sources | {chunk: origin.sources.get(source, source)}
+                return replace(state, restored=state.restored | restored, sources=sources)
+            case RetireRequest(chunks=[chunk]):
+                return replace(state, restored=state.restored.union((chunk, block) for block in range(SPAN)))
+        return state
+
+
+def _fill_with_zeros(volume: int, chunk: int) -> Fill:
+    meta = ChunkMeta(GROUP, chunk, volume, 0, 0, 0, CHUNK_SIZE, 0, 0, 0)
+    return Fill(commands.fill(volume, chunk, 0, CHUNK_SIZE), b"", meta, [0] * SPAN)
 
 
 class LayeredPayloadWorkload(SnapshotWorkload):
@@ -65,6 +95,8 @@ class LayeredPayloadWorkload(SnapshotWorkload):
         self._resent: dict[tuple[int, int], LogEntry] = {}
 
     def command(self, before: Any) -> Command:
+        if len(self.entries) <= len(_EMPTY_CHUNKS):
+            return _fill_with_zeros(*_EMPTY_CHUNKS[len(self.entries) - 1])
         rng = self.rng
         kind = rng.random()
         volume = rng.choice((5, 5, 6))
