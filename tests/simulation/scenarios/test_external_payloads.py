@@ -33,6 +33,7 @@ from tests.simulation.crash import crash_sweep, external_payloads, layered_paylo
 from tests.simulation.crash.member import GROUP, Member, SweepOs
 from tests.simulation.crash.model import Command, State
 from tests.simulation.crash.snapshots import encoded
+from tests.simulation.fs.store import Store
 from tests.simulation.runtime.disk import Disk
 from tests.simulation.runtime.patches import simulated
 
@@ -655,9 +656,17 @@ def test_new_data_is_written_once_beside_a_snapshot_and_after_its_deletion() -> 
     run_with_small_limit(scenario)
 
 
+class DistantStore(Store):
+    """A store whose downloads take so long that every follower has applied the allocation before the first fill."""
+
+    async def get(self, name: str, offset: int, length: int) -> bytes:
+        await asyncio.sleep(0.5)
+        return await super().get(name, offset, length)
+
+
 def test_instant_restore_and_writes_to_a_new_segment_after_a_backup_are_written_once() -> None:
     async def scenario(admin: Administrator) -> None:
-        service = await BackupService.start(admin)
+        service = await BackupService.start(admin, DistantStore(admin.world))
         await admin.create("/v", "....")
         await count_payloads(admin, "/v", 0, b"a")
         backup = await service.back_up("/v")
