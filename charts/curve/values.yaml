@@ -75,8 +75,8 @@ operator:
   httpPort: 8080  # The port of metrics and health checks.
 
   # Carry out the CurveSnapshotSchedules of all namespaces, regardless of watchNamespaces. For this, the operator may
-  # list PVCs, and create, patch and delete VolumeSnapshots, in every namespace. It may also list, patch and delete
-  # VolumeSnapshotContents.
+  # list PVCs, and create, patch and delete schedules and VolumeSnapshots, in every namespace. It may also list
+  # namespaces, and list, patch and delete VolumeSnapshotContents. Without this, PVCs get no nightly backups.
   snapshotSchedules:
     enabled: true
 

@@ -193,7 +193,9 @@ def lose_node(site: LifecycleInstallation) -> None:
 
 
 def _set_backup_target(site: LifecycleInstallation, **metadata: int) -> None:
-    site.installation.values["cluster"]["spec"]["backup"] = {**_IN_BUCKET, "metadata": metadata}
+    # The scenarios remove the target again, which would leave the backup of a PVC unfinished.
+    backup = {**_IN_BUCKET, "metadata": metadata, "defaultSchedule": {"enabled": False}}
+    site.installation.values["cluster"]["spec"]["backup"] = backup
     site.installation.add_keyring()
     site.installation.release()
     site.wait("a metadata backup", lambda: site.condition("BackedUp").get("status") == "True")

@@ -130,8 +130,9 @@ def configure_backups(box: KubeCluster, installation: Installation) -> None:
     ensure_bucket(box, Progress(), "backups")
     secret = {"name": "volume-backups", "namespace": NAMESPACE}
     box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
+    # A default backup at night would add to the backups that the tests count.
     s3 = {"bucket": "backups", "path": BACKUP_PATH, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
-    installation.values["cluster"]["spec"]["backup"] = {"s3": s3}
+    installation.values["cluster"]["spec"]["backup"] = {"s3": s3, "defaultSchedule": {"schedule": "@yearly"}}
     installation.add_keyring()
     installation.release()
 

@@ -1,4 +1,4 @@
-# A cluster that backs up its metadata to S3, and can back up its volumes there. See docs/how-to/back-up.md.
+# A cluster that backs up its metadata and all its PVCs to S3. See docs/how-to/back-up.md.
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
 metadata:
@@ -9,6 +9,7 @@ spec:
     bytesPerSecond: 64Mi
   backup:
     metadata: {intervalSeconds: 1800, keep: 96}  # By default, every hour, and the newest 48 are kept.
+    defaultSchedule: {schedule: "0 3 * * *", timeZone: Europe/Berlin, keep: 30}  # By default, 02:00 UTC and 14.
     s3:
       bucket: backups
       path: curve

@@ -1,4 +1,5 @@
-# Back up the PVCs with the label backup=nightly, and keep two weeks. See docs/how-to/back-up.md#back-up-pvcs-every-night.
+# Back up the PVCs with the label backup=nightly at another time than the default schedule, which then skips them.
+# See docs/how-to/back-up.md#back-up-pvcs-every-night.
 apiVersion: operator.curve.io/v1
 kind: CurveSnapshotSchedule
 metadata:

@@ -59,6 +59,8 @@ class Status(msgspec.Struct):
         # A terminating namespace rejects new objects regardless of permissions.
         if "being terminated" in what:
             return kind(what, where=path, todo="Wait until the namespace has been deleted")
+        if "exceeded quota" in what:
+            return kind(what, where=path, todo="Raise the namespace's ResourceQuota")
         return kind(what, where=path, todo="Grant the account this permission")
 
 

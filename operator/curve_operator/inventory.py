@@ -19,7 +19,7 @@ from typing import TypeVar
 
 import msgspec
 
-from curve_kube.objects.core import Event, Node
+from curve_kube.objects.core import Event, Namespace, Node
 from curve_kube.objects.custom import (
     CurveCluster,
     CurveFilesystem,
@@ -40,7 +40,7 @@ from curve_kube.objects.storage import (
 )
 from curve_kube.quantities import parse_quantity
 from curve_operator import names, own_pods
-from curve_operator.schedule_coverage import Candidate, assign_schedules
+from curve_operator.schedule_coverage import Candidate, OptOuts, assign_schedules, is_default_schedule
 from curve_storage.diagnosis import kube
 from curve_storage.diagnosis.samples import Target
 from curve_storage.system.network import join_address
@@ -52,6 +52,7 @@ _FIELDS: dict[type[KubeObject], str] = {
     PersistentVolume: "claims",
     Pod: "pods",
     Node: "nodes",
+    Namespace: "namespaces",
     Event: "events",
     StorageClass: "classes",
     CSIDriver: "drivers",
@@ -199,6 +200,7 @@ def _select_claims(
     drivers_of_any_cluster = _drivers_served_from(pods, cluster_namespaces)
     provisioners = {each.name: each.provisioner for each in classes}
     volumes = {each.name: each for each in _of_kind(objects, PersistentVolume)}
+    opt_outs = _find_opt_outs(objects)
     claims = []
     for item in _of_kind(objects, PersistentVolumeClaim):
         named = volumes.get(item.spec.volume_name)
@@ -206,6 +208,7 @@ def _select_claims(
         reference = named.spec.claim_ref if named else None
         volume = named if reference is not None and reference.uid == item.uid else None
         claim = _claim(item, volume)
+        claim.opt_out = opt_outs.explain(item)
         # A migration takes the volume away from its claim on purpose, which must not be reported as a loss.
         claim.migrating = claim.phase != "Pending" and not volume and _is_migrating(item, named, namespace)
         # None means that the claim is unbound and its StorageClass does not exist.
@@ -214,6 +217,15 @@ def _select_claims(
         if driver is None or driver in own_drivers or ("curve" in driver and driver not in drivers_of_any_cluster):
             claims.append(claim)
     return claims
+
+
+def _find_opt_outs(objects: Sequence[KubeObject]) -> OptOuts:
+    opt_outs = OptOuts()
+    for namespace in _of_kind(objects, Namespace):
+        opt_outs.add_namespace(namespace)
+    for replication in _of_kind(objects, CurveReplication):
+        opt_outs.add_replication(replication)
+    return opt_outs
 
 
 def _drivers_served_from(pods: Sequence[Pod], namespaces: Iterable[str]) -> set[str]:
@@ -393,7 +405,7 @@ def _schedule(item: CurveSnapshotSchedule, classes: Mapping[str, kube.SnapshotCl
     )
     # A schedule covers the driver of its class, and that of the companion class which this one may name.
     drivers = [own.driver, classes.get(own.companion, own).driver] if own else None
-    return Candidate(schedule, spec.selector or LabelSelector(), drivers)
+    return Candidate(schedule, spec.selector or LabelSelector(), drivers, is_default_schedule(item))
 
 
 def _snapshot(item: VolumeSnapshot, classes: Mapping[str, kube.SnapshotClass]) -> kube.VolumeSnapshot:

@@ -26,3 +26,10 @@ EXPIRED_SNAPSHOTS = metrics.counter(
 FAILING_SCHEDULES = metrics.gauge(
     "curve_operator_failing_snapshot_schedules", "CurveSnapshotSchedules in the phase Failing"
 )
+_CLAIM = ("curve_cluster", "namespace", "persistentvolumeclaim", "persistentvolume")
+CLAIMS_NEEDING_BACKUP = metrics.gauge(
+    "curve_operator_claim_needs_backup_timestamp_seconds",
+    "When a bound PVC that should have backups was created",
+    _CLAIM,
+)
+OPTED_OUT_CLAIMS = metrics.gauge("curve_operator_claim_opted_out", "1 for a bound PVC that needs no backups", _CLAIM)

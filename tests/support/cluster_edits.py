@@ -68,6 +68,13 @@ MORE = "added disks are prepared; removed disks keep running because they still 
 ONCE = "read only when the pool is created"
 PROBLEM = "the operator reports that it conflicts with the rest of the spec and changes nothing"
 SAME_POOL = "the same as none; the operator refuses to move an existing disk to another pool"
+DEFAULT_SCHEDULE = {
+    "enabled": False,
+    "schedule": "@weekly",
+    "timeZone": "Europe/Berlin",
+    "keep": 3,
+    "keepDeletedDays": 9,
+}
 PLACEMENT = {
     "nodeSelector": {"disk": "yes"},
     "tolerations": [{"operator": "Exists"}],
@@ -183,7 +190,11 @@ EDITS = (
     Edit("etcd.endpoints", ["a:2379"], "cannot move between its own etcd"),
     Edit("etcd.endpoints", [], why="the same as none"),
     Edit("encryption", {"secretName": "keys"}, why=f"the MDS and {BACKUP}"),
-    Edit("backup", {"metadata": {"intervalSeconds": 600, "keep": 3}, "s3": TO_S3}, why=BACKUP),
+    Edit(
+        "backup",
+        {"metadata": {"intervalSeconds": 600, "keep": 3}, "defaultSchedule": DEFAULT_SCHEDULE, "s3": TO_S3},
+        why=BACKUP,
+    ),
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),
     Edit("etcd.volumeClaim.storageClassName", "fast", "etcd.volumeClaim cannot change"),
     Edit("etcd.peerPort", 2390, "etcd.peerPort cannot change"),

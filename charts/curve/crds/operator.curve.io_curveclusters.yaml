@@ -450,6 +450,46 @@ spec:
                     default:
                       intervalSeconds: 3600
                       keep: 48
+                  defaultSchedule:
+                    description: The backups of the PVCs that no CurveSnapshotSchedule of a tenant backs up, and
+                      that have not opted out.
+                    properties:
+                      enabled:
+                        default: true
+                        description: Whether such PVCs are backed up
+                        type: boolean
+                      schedule:
+                        default: 0 2 * * *
+                        description: Five cron fields, or a name such as @daily
+                        maxLength: 128
+                        pattern: ^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$
+                        type: string
+                      timeZone:
+                        default: UTC
+                        description: Time zone of the schedule, such as Europe/Berlin
+                        maxLength: 64
+                        minLength: 1
+                        type: string
+                      keep:
+                        default: 14
+                        description: Number of backups to keep for each PVC
+                        maximum: 10000
+                        minimum: 1
+                        type: integer
+                      keepDeletedDays:
+                        default: 30
+                        description: Days for which the backups of a PVC are kept after it is deleted or has opted
+                          out
+                        maximum: 36500
+                        minimum: 1
+                        type: integer
+                    type: object
+                    default:
+                      enabled: true
+                      schedule: 0 2 * * *
+                      timeZone: UTC
+                      keep: 14
+                      keepDeletedDays: 30
                 required:
                 - s3
                 type: object

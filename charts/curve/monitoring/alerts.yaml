@@ -226,8 +226,9 @@ groups:
   - alert: CurveBackupStale
     expr: time() - max by (curve_cluster, namespace, persistentvolumeclaim, path) (curve_backup_last_success_timestamp_seconds
       and ((curve_backups > 1 and on (curve_cluster, path) curve_volume_size_bytes) or (curve_backups{persistentvolume!=""}
-      > 1 and on (persistentvolume) curve_fs_claim_used_bytes))) > 26 * 3600 or time() - max by (curve_cluster)
-      (curve_metadata_backup_last_success_timestamp_seconds) > 26 * 3600
+      > 1 and on (persistentvolume) curve_fs_claim_used_bytes)) unless on (curve_cluster, persistentvolume)
+      curve_operator_claim_opted_out) > 26 * 3600 or time() - max by (curve_cluster) (curve_metadata_backup_last_success_timestamp_seconds)
+      > 26 * 3600
     for: 15m
     labels:
       severity: warning
@@ -235,6 +236,16 @@ groups:
       summary: The last backup of {{ or $labels.persistentvolumeclaim $labels.path "the metadata" }} is
         {{ $value | humanizeDuration }} old.
       runbook_url: docs/troubleshooting/runbooks.md#curvebackupstale
+  - alert: CurveClaimsUnprotected
+    expr: count by (curve_cluster, namespace) (time() - curve_operator_claim_needs_backup_timestamp_seconds
+      > 36 * 3600 unless on (curve_cluster, persistentvolume) curve_backup_last_success_timestamp_seconds)
+      and on (curve_cluster) (curve_snapshotclone_leader == 1 unless curve_snapshotclone_store_up == 0)
+    for: 1h
+    labels:
+      severity: warning
+    annotations:
+      summary: In namespace {{ $labels.namespace }}, {{ $value }} PVC(s) have no backup.
+      runbook_url: docs/troubleshooting/runbooks.md#curveclaimsunprotected
   - alert: CurveBackupStoreUnavailable
     expr: max by (curve_cluster) (curve_snapshotclone_store_up and curve_snapshotclone_leader == 1) ==
       0

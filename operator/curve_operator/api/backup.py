@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from curve_operator.api.base import ApiModel
+from curve_operator.api.base import CRON_SCHEDULE, ApiModel
 from curve_operator.api.s3 import S3Bucket
+from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS
 
 BACKUP_NEEDS_KEYRING = (
     "backup requires encryption.secretName, because all backups are encrypted. Name the Secret with the keyring there"
@@ -19,11 +20,29 @@ class MetadataBackups(ApiModel):
     keep: int = Field(default=48, ge=1, le=1000, description="Number of most recent backups to keep")
 
 
+class DefaultSchedule(ApiModel):
+    """The backups of the PVCs that no CurveSnapshotSchedule of a tenant backs up, and that have not opted out."""
+
+    enabled: bool = Field(default=True, description="Whether such PVCs are backed up")
+    schedule: CRON_SCHEDULE = Field(default="0 2 * * *", description="Five cron fields, or a name such as @daily")
+    time_zone: str = Field(
+        default="UTC", min_length=1, max_length=64, description="Time zone of the schedule, such as Europe/Berlin"
+    )
+    keep: int = Field(default=14, ge=1, le=10000, description="Number of backups to keep for each PVC")
+    keep_deleted_days: int = Field(
+        default=DEFAULT_KEEP_DELETED_DAYS,
+        ge=1,
+        le=36500,
+        description="Days for which the backups of a PVC are kept after it is deleted or has opted out",
+    )
+
+
 class Backup(ApiModel):
     """The target for the backups of volumes, shared files and the cluster's metadata."""
 
     s3: S3Bucket = Field(description="S3 bucket outside this cluster")
     metadata: MetadataBackups = MetadataBackups()
+    default_schedule: DefaultSchedule = DefaultSchedule()
 
 
 class Encryption(ApiModel):

@@ -163,6 +163,7 @@ def _overview(view: View, query: Query) -> Data:
         "findings": _paginate([each for each in others if each.scope == CLUSTER], query),
         "claim_findings": _paginate([each for each in others if each.scope == CLAIM], query, "claim_page"),
         "claims": len(rows),
+        "protection": Counter(row.verdict for row in view.get_protection()),
         "claims_in_use": sum(1 for volume in state.volumes if _is_in_use(volume)),
         "provisioned": sum(volume.size for volume in state.volumes if volume.path),
         "busiest": sorted(rows, key=_CLAIM_ORDERS["iops"])[:BUSIEST_CLAIMS],

@@ -363,7 +363,7 @@ CurveBackupStale:
       curve_backup_last_success_timestamp_seconds and (
         (curve_backups > 1 and on (curve_cluster, path) curve_volume_size_bytes)
         or (curve_backups{persistentvolume!=""} > 1 and on (persistentvolume) curve_fs_claim_used_bytes)
-      )
+      ) unless on (curve_cluster, persistentvolume) curve_operator_claim_opted_out
     ) > ${backup_stale.hours} * 3600
     or time() - max by (curve_cluster) (curve_metadata_backup_last_success_timestamp_seconds)
     > ${backup_stale.hours} * 3600
@@ -374,7 +374,7 @@ CurveBackupStale:
     {{ $value | humanizeDuration }} old.
   meaning: >-
     The last successful backup is more than ${backup_stale.hours} hours old. This applies to scheduled backups of the
-    metadata, and to each existing volume or shared PVC that has at least two backups.
+    metadata, and to each existing volume or shared PVC that has at least two backups and has not opted out.
   impact: >-
     A restore of data would lose everything that has changed since then. A restore of the metadata would revert newer
     settings.
@@ -383,6 +383,24 @@ CurveBackupStale:
     See [Backups fail](cluster.md#backups-fail) for metadata, and
     [When something fails](../how-to/manage-backups.md#when-something-fails) for data. If you back up less than daily,
     [change the alert](../how-to/monitor.md#change-or-disable-an-alert).
+
+# The backups are known only while the snapshotclone service has a leader that can read the backup target.
+CurveClaimsUnprotected:
+  expr: |-
+    count by (curve_cluster, namespace) (
+      time() - curve_operator_claim_needs_backup_timestamp_seconds > ${claims_unprotected.hours} * 3600
+      unless on (curve_cluster, persistentvolume) curve_backup_last_success_timestamp_seconds
+    )
+    and on (curve_cluster) (curve_snapshotclone_leader == 1 unless curve_snapshotclone_store_up == 0)
+  for: 1h
+  severity: warning
+  summary: In namespace {{ $labels.namespace }}, {{ $value }} PVC(s) have no backup.
+  meaning: >-
+    A PVC is more than ${claims_unprotected.hours} hours old, has no backup, and has not
+    [opted out](../how-to/back-up.md#opt-out). This also fires if the cluster has no backup target.
+  impact: Its data would be lost with the cluster, unless it is replicated to a standby site.
+  diagnosis: >-
+    `kubectl curve protection --all-namespaces` lists the PVCs, each with the reason.
 
 CurveBackupStoreUnavailable:
   expr: max by (curve_cluster) (curve_snapshotclone_store_up and curve_snapshotclone_leader == 1) == 0
@@ -439,7 +457,8 @@ CurveSnapshotScheduleFailing:
   meaning: A `CurveSnapshotSchedule` is in the phase `Failing`.
   impact: Some PVCs lack their latest snapshot or backup.
   diagnosis: >-
-    `kubectl get curvesnapshotschedules -A` shows which schedule, and its status gives the cause.
+    `kubectl get curvesnapshotschedules -A` shows which schedule, and its status gives the cause. If none is failing,
+    the operator's log says in which namespace it cannot create the default schedule.
   remedy: Fix the cause, and [verify the next run](../how-to/back-up.md#check-a-schedule).
 
 CurveReplicationLagging:

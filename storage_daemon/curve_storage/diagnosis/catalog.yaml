@@ -530,6 +530,16 @@ backup_stale:
   thresholds: {hours: 26}
   remedy: See the cause in `curve status`, or in the condition BackedUp of the CurveCluster.
   runbook: CurveBackupStale
+claims_unprotected:
+  summary: PVCs have no backup.
+  headline: ["PVC {} has no backup.", "PVCs {} have no backup."]
+  own: true
+  thresholds: {hours: 36}
+  remedy: >-
+    [Set a backup target](../how-to/back-up.md#set-the-backup-target), or fix what
+    `kubectl get curvesnapshotschedules -A -o wide` reports. If a PVC needs no backups, give it or its namespace the label
+    operator.curve.io/backup=false.
+  runbook: CurveClaimsUnprotected
 replication_superseded:
   severity: critical
   summary: Both sites of a replication are primary, and this one has outdated data.

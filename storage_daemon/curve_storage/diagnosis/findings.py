@@ -12,6 +12,7 @@ from curve_storage.diagnosis.catalog import make_finding, merge, rank, restrict
 from curve_storage.diagnosis.causes import fold, prioritize
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState
 from curve_storage.diagnosis.report import SEVERITIES, Finding
+from curve_storage.diagnosis.rules.backups import check_backups
 from curve_storage.diagnosis.rules.isolation import check_isolation
 from curve_storage.diagnosis.rules.kubernetes import check_kubernetes
 from curve_storage.diagnosis.rules.mds import check_mds
@@ -41,6 +42,7 @@ def derive_findings(
     found += check_network(state, before or state, tuple(found))
     if state.kubernetes:
         found += check_kubernetes(state, state.kubernetes)
+        found += check_backups(state, state.kubernetes)
     # `rank` is the order of the catalog. Findings of one kind about one subject are merged into the most severe one.
     found = merge(sorted(found, key=lambda finding: (SEVERITIES.index(finding.severity), rank(finding))))
     if namespaces is None:

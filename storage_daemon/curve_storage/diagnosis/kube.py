@@ -38,6 +38,7 @@ class Claim(Struct, kw_only=True):
         selected_node: The node that the scheduler chose for a class that waits for the first consumer.
         migrating: Whether `kubectl curve migrate` has taken its PersistentVolume away.
         schedules: At most one of each kind among the schedules that select it.
+        opt_out: Why it needs no backups unless its tenant schedules them, or "".
     """
 
     namespace: str
@@ -56,6 +57,7 @@ class Claim(Struct, kw_only=True):
     volume_mode: str = "Filesystem"
     attributes_class: str = ""
     schedules: list[Schedule] = []
+    opt_out: str = ""
 
     @property
     def key(self) -> str:
@@ -224,7 +226,7 @@ class Kubernetes(Struct, kw_only=True):
     Attributes:
         claims: The claims of this Curve cluster, and unbound ones that may be meant for it.
         unknown: The names of the other fields that could not be read, each with the reason. It has "schedules" if
-            those of the claims are unknown.
+            those of the claims are unknown, and "namespaces" if their `opt_out` is.
     """
 
     claims: list[Claim] = []

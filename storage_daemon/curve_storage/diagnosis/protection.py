@@ -6,6 +6,7 @@ are those of the data, not of the objects that describe it.
 A *claim* is a PVC. It gets the first of these verdicts that applies:
 
 - UNKNOWN if something that the verdict depends on could not be read. Such a part of the state is called a *gap*.
+- OPTED_OUT if it needs no backups, and has neither a backup schedule nor a replication.
 - UNPROTECTED if it has neither a usable backup nor a complete copy at a standby site.
 - AT_RISK if it has one, but its backups or its replication have a problem, such as a failure or too great an age.
 - PROTECTED otherwise.
@@ -34,7 +35,8 @@ UNPROTECTED: Final = "unprotected"
 AT_RISK: Final = "at risk"
 UNKNOWN: Final = "unknown"
 PROTECTED: Final = "protected"
-VERDICTS: Final = (UNPROTECTED, AT_RISK, UNKNOWN, PROTECTED)
+OPTED_OUT: Final = "opted out"
+VERDICTS: Final = (UNPROTECTED, AT_RISK, UNKNOWN, PROTECTED, OPTED_OUT)
 """The verdicts in the order in which claims are listed."""
 
 MAX_UNSCHEDULED_DAYS: Final = 7
@@ -130,6 +132,7 @@ class _Assessor:
         self._gaps = {part for part, reason in state.unknown.items() if reason != NO_BACKUP_STORE}
         self._gaps |= {"volume_snapshots" if part == "snapshots" else part for part in objects.unknown}
         self._schedules = {claim.key: claim.schedules for claim in objects.claims}
+        self._opt_outs = {claim.key: claim.opt_out for claim in objects.claims}
         self._volume_snapshots = _group(objects.snapshots, lambda each: (each.namespace, each.claim))
         self._snapshots = _group(state.snapshots, lambda each: each.path)
         self._backups = _group(state.backups, lambda each: each.series)
@@ -162,6 +165,10 @@ class _Assessor:
             verdict = UNPROTECTED
             no_backup = "it has no backup" if self._has_store else "the cluster has no backup target"
             problem = problem or _Problem(no_backup)
+        is_scheduled = any(each.kind == BACKUP and not each.suspended for each in schedules)
+        if (opt_out := self._opt_outs.get(volume.name)) and not is_scheduled and volume.id not in self._copies:
+            verdict = OPTED_OUT
+            problem = _Problem(opt_out)
 
         # The above trusts the state. Now override whatever rests on a gap: it is unknown, never missing.
         can_look_up = self._can_look_up_backups(volume)

@@ -195,6 +195,26 @@ CurveBackupStale:
   - {curve_backup_last_success_timestamp_seconds: -72000, curve_backups: 2, curve_volume_size_bytes: 1}
   - {curve_backup_last_success_timestamp_seconds: -86400, curve_backups: 1, curve_volume_size_bytes: 1}
   - {curve_backup_last_success_timestamp_seconds: -86400, curve_backups: 2, curve_fs_claim_used_bytes: 1}
+  - curve_backup_last_success_timestamp_seconds{persistentvolume="a"}: -86400
+    curve_backups{persistentvolume="a"}: 2
+    curve_fs_claim_used_bytes{persistentvolume="a"}: 1
+    curve_operator_claim_opted_out{persistentvolume="a"}: 1
+CurveClaimsUnprotected:
+  firing:
+  - {curve_operator_claim_needs_backup_timestamp_seconds: -129600, curve_snapshotclone_leader: 1}
+  - curve_operator_claim_needs_backup_timestamp_seconds{persistentvolume="a"}: -129600
+    curve_backup_last_success_timestamp_seconds{persistentvolume="b"}: 0
+    curve_snapshotclone_leader: 1
+    curve_snapshotclone_store_up: 1
+  quiet:
+  - {curve_operator_claim_needs_backup_timestamp_seconds: -86400, curve_snapshotclone_leader: 1}
+  - curve_operator_claim_needs_backup_timestamp_seconds{persistentvolume="a"}: -129600
+    curve_backup_last_success_timestamp_seconds{persistentvolume="a"}: 0
+    curve_snapshotclone_leader: 1
+  - {curve_operator_claim_needs_backup_timestamp_seconds: -129600, curve_snapshotclone_leader: 0}
+  - curve_operator_claim_needs_backup_timestamp_seconds: -129600
+    curve_snapshotclone_leader: 1
+    curve_snapshotclone_store_up: 0
 CurveBackupStoreUnavailable:
   firing:
   - {curve_snapshotclone_store_up: 0, curve_snapshotclone_leader: 1}

@@ -45,6 +45,8 @@ DECLARED_ONLY = {
     "curve_mds_encrypted_filesystems",
     "curve_mds_encrypted_volumes",
     "curve_node_certificate_expiry_timestamp_seconds",
+    "curve_operator_claim_needs_backup_timestamp_seconds",
+    "curve_operator_claim_opted_out",
     "curve_replication_diverged_snapshots",
     "curve_replication_info",
     "curve_replication_interval_seconds",

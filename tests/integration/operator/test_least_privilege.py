@@ -102,9 +102,10 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
     beyond = rights("curve-operator", "team") - rights("default", "team")
     assert beyond == {
         *((verb, each) for verb in ("get", "list", "watch") for each in ("nodes", "persistentvolumes")),
-        *(("list", each) for each in ("curvesnapshotschedules", "persistentvolumeclaims")),
+        *(("list", each) for each in ("curvereplications", "namespaces", "persistentvolumeclaims")),
+        *((verb, "curvesnapshotschedules") for verb in ("list", "create", "patch", "delete")),
         ("patch", "curvesnapshotschedules/status"),
-        ("get", "volumesnapshotclasses"),
+        *((verb, "volumesnapshotclasses") for verb in ("get", "list")),
         *((verb, "volumesnapshotcontents") for verb in ("get", "list", "patch", "delete")),
         *((verb, "volumesnapshots") for verb in ("list", "create", "patch", "delete")),
         ("list", "curveclusters"),

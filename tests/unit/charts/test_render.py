@@ -153,9 +153,10 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
             **{f"certificatesigningrequests/{part}": ["patch"] for part in ("approval", "status")},
             "certificatesigningrequests": ["get", "watch"],
             "signers": ["approve", "sign"],
-            **{name: ["list"] for name in ("curvesnapshotschedules", "persistentvolumeclaims")},
+            **{name: ["list"] for name in ("curvereplications", "namespaces", "persistentvolumeclaims")},
+            "curvesnapshotschedules": ["list", "create", "patch", "delete"],
             "curvesnapshotschedules/status": ["patch"],
-            "volumesnapshotclasses": ["get"],
+            "volumesnapshotclasses": ["get", "list"],
             "volumesnapshotcontents": ["get", "list", "patch", "delete"],
             "volumesnapshots": ["list", "create", "patch", "delete"],
         }, "all that it may do outside of them"

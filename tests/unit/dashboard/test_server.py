@@ -27,7 +27,7 @@ from curve_storage.system.listener import MAX_CONNECTIONS
 from curve_storage.units import GiB
 from tests.support.dashboard import HOSTILE, Environment, two_tenants
 from tests.support.idle_connections import idle_connections, is_closed
-from tests.support.protection import NOW, protected_cluster
+from tests.support.protection import NOW, Tenants, protected_cluster
 from tests.unit.diagnosis.states import replication_metrics, scrape, with_dead_nodes
 
 FORM = "application/x-www-form-urlencoded"
@@ -262,7 +262,7 @@ async def test_protection_of_many_claims_is_filtered_and_paginated_with_the_unpr
     dashboard.state.backups.pop()
     await dashboard.refresh(NOW - dashboard.clock.wall())
     page = await dashboard.json("admin", "protection")
-    assert page["counts"] == {"unprotected": 1, "at risk": 0, "unknown": 0, "protected": 5005}
+    assert page["counts"] == {"unprotected": 1, "at risk": 0, "unknown": 0, "protected": 5005, "opted out": 0}
     assert len(page["claims"]["rows"]) == PAGE_SIZE and page["claims"]["rows"][0]["name"] == "team99/data-4999"
     assert (await dashboard.json("admin", "protection", q="team99/", verdict="protected"))["claims"]["total"] == 49
     assert (await dashboard.json("tenant", "protection"))["claims"]["total"] == 3
@@ -273,6 +273,19 @@ async def test_protection_of_many_claims_is_filtered_and_paginated_with_the_unpr
         assert (await dashboard.json(user, "protection"))["counts"]["unknown"] == count
     text = (await dashboard.get("admin", "/protection", verdict="unprotected"))[1]
     assert "could not be read" in text and ">0<" not in text
+
+
+async def test_overview_names_the_unprotected_claims_and_ignores_those_that_opted_out(dashboard: Dashboard) -> None:
+    tenants = Tenants()
+    tenants.add_protected("shop/data")
+    tenants.add_claim("shop/uploads")
+    tenants.add_claim("shop/cache", opt_out="it is temporary")
+    dashboard.state = tenants.state
+    await dashboard.refresh(NOW - dashboard.clock.wall())
+    for user in ("admin", "tenant"):
+        text = (await dashboard.get(user, "/"))[1]
+        assert "PVC shop/uploads has no backup." in text
+        assert '1 <span class="label">of 2</span>' in text and "1 unprotected" in text
 
 
 async def test_claim_is_restored_only_from_its_own_ready_snapshots(dashboard: Dashboard) -> None:

@@ -10,12 +10,13 @@ import typer
 from curve_storage.cli.diagnosis import show_protection
 from curve_storage.cli.output import Format
 from curve_storage.diagnosis import convert, kube, model
+from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.protection import Latest, Protection, assess_protection
 from curve_storage.diagnosis.restore_points import list_restore_points
 from curve_storage.errors import NotFound, Unavailable
 from curve_storage.proto import replications_pb2, snapshots_pb2
 from curve_storage.telemetry.claims import WAITING_FOR_SET
-from tests.support.protection import DAY, HOUR, NOW, Tenants, troubled_cluster
+from tests.support.protection import DAY, HOUR, NIGHTLY, NOW, Tenants, troubled_cluster
 
 
 def only(tenants: Tenants) -> Protection:
@@ -199,3 +200,42 @@ def test_command_prints_unwrapped_lines_and_its_exit_status_tells_the_verdict(
     with pytest.raises(Unavailable, match="forbidden"):
         run("wiki/missing")
     assert not capsys.readouterr().out
+
+
+def list_reported(tenants: Tenants) -> list[str]:
+    return [
+        name for each in derive_findings(tenants.state) if each.code == "claims_unprotected" for name in each.claims
+    ]
+
+
+@pytest.mark.parametrize("has_target", [True, False])
+def test_claim_without_a_backup_is_reported_after_its_first_night(has_target: bool) -> None:
+    tenants = Tenants()
+    tenants.add_claim("shop/new", age=35 * HOUR)
+    tenants.add_claim("shop/old", age=37 * HOUR)
+    tenants.add_claim("shop/cache", opt_out="it is temporary")
+    tenants.add_copy(tenants.add_claim("shop/replicated"), 35)
+    if has_target:
+        tenants.add_protected("shop/data")
+    else:
+        tenants.state.unknown["backups"] = model.NO_BACKUP_STORE
+    assert list_reported(tenants) == ["shop/old"]
+
+
+def test_claim_is_not_reported_while_its_backups_or_its_namespace_are_unknown() -> None:
+    tenants = Tenants()
+    tenants.add_claim()
+    tenants.objects.unknown = {"namespaces": "forbidden"}
+    assert not list_reported(tenants)
+    tenants.objects.unknown = {}
+    tenants.state.unknown["backups"] = "the bucket does not answer"
+    assert not list_reported(tenants)
+
+
+def test_opted_out_claim_is_no_problem_unless_its_tenant_schedules_backups() -> None:
+    tenants = Tenants()
+    tenants.add_backup(tenants.add_claim(opt_out="it is temporary"), 20 * DAY)
+    assert (only(tenants).verdict, only(tenants).reason) == ("opted out", "it is temporary")
+    show_protection(tenants.state, lambda _: True, "", Format.TABLE)
+    tenants.objects.claims[0].schedules.append(NIGHTLY)
+    assert only(tenants).verdict == "at risk"

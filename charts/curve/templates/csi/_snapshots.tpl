@@ -77,6 +77,10 @@ metadata:
     {{ .annotation }}: "true"
     {{- if eq .type "backup" }}
     operator.curve.io/minimum-days: {{ int $values.snapshots.classes.minimumDays | quote }}
+    {{- /* The class of the block driver covers shared PVCs through its companion. */}}
+    {{- if or (eq .suffix "backup") (not .companion) }}
+    operator.curve.io/default-for: {{ .root.Release.Namespace }}/{{ .root.Values.cluster.name }}
+    {{- end }}
     {{- end }}
     {{- with .companion }}
     operator.curve.io/companion-class: {{ $prefix }}-{{ . }}

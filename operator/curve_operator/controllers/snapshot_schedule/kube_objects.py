@@ -22,6 +22,7 @@ from curve_kube.objects.storage import PersistentVolume
 from curve_operator import names
 from curve_operator.controllers.snapshot_schedule import retention
 from curve_operator.controllers.snapshot_schedule.observed import SnapshotClass
+from curve_operator.schedule_coverage import is_default_schedule
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 
 ANNOTATION_DELETE_EXPIRED = f"{names.GROUP}/delete-expired"
@@ -35,10 +36,14 @@ MAX_SELECTOR_BYTES = 8192
 
 @dataclass(frozen=True)
 class ListedSchedule:
-    """A schedule without the parts whose size a tenant controls. `is_oversized` means that its selector was dropped."""
+    """A schedule without the parts whose size a tenant controls.
+
+    `is_oversized` means that its selector was dropped, and `is_default` that the operator has created it.
+    """
 
     resource: CurveSnapshotSchedule
     is_oversized: bool = False
+    is_default: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +65,10 @@ class ScheduleClasses:
 
 async def list_schedules(kube: KubeClient) -> list[ListedSchedule]:
     """Return the schedules of all namespaces."""
-    return [_summarize_schedule(item) async for item in kube.list(CurveSnapshotSchedule, missing_ok=True)]
+    return [summarize_schedule(item) async for item in kube.list(CurveSnapshotSchedule, missing_ok=True)]
 
 
-def _summarize_schedule(item: CurveSnapshotSchedule) -> ListedSchedule:
+def summarize_schedule(item: CurveSnapshotSchedule) -> ListedSchedule:
     """Drop the parts of a schedule whose size a tenant controls."""
     request = item.metadata.annotations.get(names.ANNOTATION_RUN_NOW, "")[: retention.MAX_VALUE_LENGTH]
     metadata = ObjectMeta(
@@ -75,7 +80,8 @@ def _summarize_schedule(item: CurveSnapshotSchedule) -> ListedSchedule:
     )
     is_oversized = len(json.dumps(item.spec.get("selector"))) > MAX_SELECTOR_BYTES
     spec = {**item.spec, "selector": None} if is_oversized else item.spec
-    return ListedSchedule(CurveSnapshotSchedule(metadata=metadata, spec=spec, status=item.status), is_oversized)
+    resource = CurveSnapshotSchedule(metadata=metadata, spec=spec, status=item.status)
+    return ListedSchedule(resource, is_oversized, is_default_schedule(item))
 
 
 async def list_bound_volumes(kube: KubeClient) -> dict[str, BoundVolume]:
@@ -115,7 +121,7 @@ def parse_class(snapshot_class: VolumeSnapshotClass) -> SnapshotClass:
             todo="Set it to a whole number of days",
         )
     is_local = snapshot_class.parameters.get("type") != "backup"
-    return SnapshotClass(int(days), is_local, delete_expired)
+    return SnapshotClass(int(days), is_local, delete_expired, snapshot_class.deletion_policy == "Retain")
 
 
 async def patch_content(kube: KubeClient, name: str, **metadata: Mapping[str, str | None]) -> None:

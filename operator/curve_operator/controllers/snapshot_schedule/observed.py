@@ -19,11 +19,13 @@ class SnapshotClass:
         minimum_days: The age before which a ready VolumeSnapshot never expires.
         local: Whether its snapshots are stored with their volume.
         delete_expired: Whether expiry deletes the data despite the policy Retain.
+        retained: Whether its policy is Retain, so that the data outlives a VolumeSnapshot.
     """
 
     minimum_days: int = 0
     local: bool = False
     delete_expired: bool = False
+    retained: bool = False
 
 
 @dataclass(frozen=True, order=True)
@@ -39,13 +41,19 @@ class Claim:
     class_name: str
     block: bool
     application: str = ""
+    created: str = ""
 
 
 @dataclass(frozen=True)
 class Observed:
-    """The objects that a schedule concerns. `bound` names all PersistentVolumes that have a PVC, selected or not."""
+    """The objects that a schedule concerns.
+
+    `bound` names the PersistentVolumes whose snapshots do not count as those of a deleted PVC. For a default schedule,
+    these are the ones that it covers, and otherwise all that have a PVC.
+    """
 
     classes: Mapping[str, SnapshotClass]
     claims: Sequence[Claim]
     snapshots: Sequence[ScheduledSnapshot]
     bound: Collection[str]
+    is_default: bool = False

@@ -111,7 +111,7 @@ def _plan_run(
 
     # A scheduled run skips the busy PVCs. A previous run in the future means that the clock has jumped back, and must
     # not hold up the schedule.
-    previous = last_run or resource.metadata.creation_timestamp
+    previous = last_run or _find_start(resource, observed)
     if timestamp(due) > previous or ages.is_future(previous):
         run = runs.start_scheduled_run(resource, observed, busy=busy, due=due)
         return status.model_copy(update={"last_schedule_time": run.time}), run.create
@@ -127,6 +127,45 @@ def _plan_run(
         succeeded = {"last_successful_time": last_run, "completed_request": status.started_request}
         return status.model_copy(update=succeeded), []
     return status, []
+
+
+def _find_start(resource: CurveSnapshotSchedule, observed: Observed) -> str:
+    """Return the time after which the first run is due.
+
+    A default schedule stands for all runs since its PVCs were created. It thus begins at once when a cluster gets a
+    backup target, and deleting it does not skip a run.
+    """
+    created = [claim.created for claim in observed.claims] if observed.is_default else []
+    return min([resource.metadata.creation_timestamp, *created])
+
+
+def is_idle(resource: CurveSnapshotSchedule, claims: int, now: datetime) -> bool:
+    """Return whether a schedule that selects this many PVCs has finished its last run, and only waits for the next."""
+    status = read_status(ScheduleStatus, resource.status)
+    request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
+    if status.phase != "Active" or (status.observed_generation, status.claims) != (
+        resource.metadata.generation,
+        claims,
+    ):
+        return False
+    if request and request != status.started_request:
+        return False
+    if claims and status.last_successful_time != status.last_schedule_time:
+        return False
+    spec = ScheduleSpec.model_validate(resource.spec)
+    _, following = runs_around(spec.schedule, spec.time_zone, now)
+    return status.next_schedule_time == timestamp(following)
+
+
+def choose_for_quota(observed: Observed, count: int) -> list[str]:
+    """Return up to `count` VolumeSnapshots to delete, oldest first, because a ResourceQuota refuses new ones.
+
+    Their backups stay in the bucket, like those of any deleted VolumeSnapshot. Each PVC keeps its newest intact one.
+    """
+    retained = {name for name, each in observed.classes.items() if each.retained}
+    ready = sorted(each for each in observed.snapshots if each.ready and each.class_name in retained)
+    newest = {each.volume: each for each in ready if not each.lost and each.volume in observed.bound}
+    return [each.name for each in ready if each != newest.get(each.volume)][:count]
 
 
 def _group_histories(observed: Observed, ages: Ages) -> Histories:
@@ -173,7 +212,7 @@ def _find_problems(
                 f"the block PVCs were cut between {min(times)} and {max(times)} instead of at one instant. See the log "
                 "of the CSI controller and run the schedule again, or give each application a schedule of its own"
             )
-    if not observed.claims:
+    if not observed.claims and not observed.is_default:
         yield f"no bound PVC matches the selector and the driver of {' or '.join(observed.classes)}"
     if any(_keep(spec, observed, claim) < spec.keep for claim in observed.claims):
         yield f"only {MAX_LOCAL_KEEP} local snapshots of a block PVC are kept. Lower spec.keep, or use a backup class"

@@ -9,7 +9,8 @@ Retain, it outlives its VolumeSnapshot. A separate, slower pass, the *sweep*, de
 two notes on them: that a snapshot has expired, and the schedule's `keepDeletedDays`, which is how long snapshots
 outlive their PVC or namespace.
 
-A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Curve's other CSI driver.
+A *companion* is the VolumeSnapshotClass that a schedule uses for the PVCs of Curve's other CSI driver. A *default
+schedule* is one that the operator creates for the PVCs that no other one backs up (see `defaults`).
 """
 
 from __future__ import annotations
@@ -19,10 +20,12 @@ import random
 import re
 import time
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
+
+from pydantic import ValidationError
 
 from curve_kube import selectors
 from curve_kube.client import KubeClient
@@ -33,7 +36,7 @@ from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.snapshot_schedule import DEFAULT_KEEP_DELETED_DAYS, ScheduleSpec, ScheduleStatus
 from curve_operator.api.stored_status import read_status
-from curve_operator.controllers.snapshot_schedule import contents, plan, retention
+from curve_operator.controllers.snapshot_schedule import contents, defaults, plan, retention
 from curve_operator.controllers.snapshot_schedule.kube_objects import (
     MAX_SELECTOR_BYTES,
     BoundVolume,
@@ -59,6 +62,11 @@ log = logs.get("curve_operator.snapshot_schedule")
 POLL_SECONDS = 20.0
 SECONDS_PER_NAMESPACE = 10.0
 """The time after which a round leaves the remaining schedules of a namespace to later rounds."""
+DEFAULT_SNAPSHOTS_PER_ROUND = 32
+"""The number of new VolumeSnapshots after which a round leaves the remaining default schedules to later rounds.
+
+They are all due at once, and in a long queue the members of a set would not reach the driver in time for each other.
+"""
 _BLOCK_HANDLE = re.compile(r"1\.[\w-]+\.[\w@-]+\.[0-9a-f]+")
 """The CSI ID of a block volume: version, cluster, pool and number. The pool of a local volume is POOL@NODE."""
 
@@ -82,19 +90,28 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     that the same schedules are not skipped every time.
     """
     schedules = await list_schedules(kube)
-    volumes = await list_bound_volumes(kube) if schedules else {}
-    failing = 0
+    clusters = await _read_clusters(kube)
+    volumes = await list_bound_volumes(kube) if schedules or (clusters and clusters.by_driver) else {}
+    wanted = await _find_defaults(kube, clusters, schedules, volumes) if clusters else None
+    failing = await _create_defaults(kube, wanted, schedules) if wanted else 0
+    default_snapshots = 0
     spent: dict[str, float] = defaultdict(float)
     for schedule in random.sample(schedules, len(schedules)):
         resource = schedule.resource
         namespace = resource.namespace
         started = time.monotonic()
-        if spent[namespace] > SECONDS_PER_NAMESPACE:
+        must_wait = schedule.is_default and (wanted is None or default_snapshots >= DEFAULT_SNAPSHOTS_PER_ROUND)
+        if must_wait or spent[namespace] > SECONDS_PER_NAMESPACE:
             failing += resource.status.get("phase") == "Failing"
             continue
         try:
-            status = await _reconcile(kube, schedule, volumes, now)
-            await _publish(kube, resource, status, now)
+            if wanted and schedule.is_default:
+                status = await _reconcile_default(kube, schedule, wanted, volumes, now)
+                if status.last_schedule_time != resource.status.get("lastScheduleTime"):
+                    default_snapshots += status.claims
+            else:
+                status = await _reconcile(kube, schedule, volumes, now)
+                await _publish(kube, resource, status, now)
             failing += status.phase == "Failing"
         # A resource in any namespace must not be able to stop the operator.
         except Exception as error:
@@ -105,10 +122,75 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     FAILING_SCHEDULES.set(failing)
 
 
+async def _read_clusters(kube: KubeClient) -> defaults.Clusters | None:
+    """Return None after a failure, which must not hold up the tenants' own schedules."""
+    try:
+        return await defaults.read_clusters(kube)
+    except (CurveError, ValidationError) as error:
+        log.error("failed to read the clusters; the default schedules wait", error=str(error))
+        return None
+
+
+async def _find_defaults(
+    kube: KubeClient,
+    clusters: defaults.Clusters,
+    schedules: Sequence[ListedSchedule],
+    volumes: Mapping[str, BoundVolume],
+) -> defaults.Defaults | None:
+    """Return None after a failure, like `_read_clusters`."""
+    try:
+        return await defaults.find_defaults(kube, clusters, schedules, volumes)
+    except CurveError as error:
+        log.error("failed to find the PVCs that need backups; the default schedules wait", error=str(error))
+        return None
+
+
+async def _create_defaults(kube: KubeClient, wanted: defaults.Defaults, schedules: list[ListedSchedule]) -> int:
+    """Create the missing default schedules and add them to `schedules`. Return how many were refused."""
+    refused = 0
+    for namespace, name in wanted.volumes.keys() - {
+        (each.resource.namespace, each.resource.name) for each in schedules
+    }:
+        try:
+            schedules.append(await defaults.create_schedule(kube, namespace, name, wanted.specs[name]))
+        except CurveError as error:
+            refused += 1
+            log.error("failed to create a default schedule; retrying", schedule=f"{namespace}/{name}", error=str(error))
+    return refused
+
+
+async def _reconcile_default(
+    kube: KubeClient,
+    schedule: ListedSchedule,
+    wanted: defaults.Defaults,
+    volumes: Mapping[str, BoundVolume],
+    now: datetime,
+) -> ScheduleStatus:
+    """Reconcile a default schedule and return its status, or delete it if it is no longer needed."""
+    namespace, name = schedule.resource.namespace, schedule.resource.name
+    if spec := wanted.specs.get(name):
+        schedule = await defaults.enforce_spec(kube, schedule, spec)
+        covered = wanted.volumes.get((namespace, name), ())
+        # Every namespace has such a schedule, so one that has nothing to do must not cost any requests.
+        if plan.is_idle(schedule.resource, len(covered), now):
+            status = read_status(ScheduleStatus, schedule.resource.status)
+        else:
+            status = await _reconcile(kube, schedule, {each: volumes[each] for each in covered}, now)
+            await _publish(kube, schedule.resource, status, now)
+        # Without PVCs, it still has to expire their VolumeSnapshots.
+        if covered or status.deleted_claims or status.phase != "Active":
+            return status
+    await kube.delete(CurveSnapshotSchedule, name, namespace)
+    return ScheduleStatus()
+
+
 async def _reconcile(
     kube: KubeClient, schedule: ListedSchedule, volumes: Mapping[str, BoundVolume], now: datetime
 ) -> ScheduleStatus:
-    """Create and expire the VolumeSnapshots of one schedule, and return its new status."""
+    """Create and expire the VolumeSnapshots of one schedule, and return its new status.
+
+    It backs up only PVCs whose PersistentVolume is in `volumes`, and treats the other ones as deleted.
+    """
     resource = schedule.resource
     namespace = resource.namespace
     before = read_status(ScheduleStatus, resource.status)
@@ -121,12 +203,13 @@ async def _reconcile(
             )
         spec = ScheduleSpec.model_validate(resource.spec)
         classes = await get_classes(kube, spec.volume_snapshot_class_name)
-        observed = await _observe(kube, resource, spec, classes.found, volumes)
+        observed = await _observe(kube, schedule, spec, classes.found, volumes)
         planned = await asyncio.to_thread(plan.plan_schedule, resource, observed, now)
     except CurveError as error:
         return before.model_copy(update={"phase": "Failing", "message": str(error)})
     # New snapshots come first, because the driver waits only briefly for those that it must take at one instant.
-    creation_error = await attempt_all([partial(_create, kube, each) for each in planned.create])
+    over_quota: list[Manifest] = []
+    creation_error = await attempt_all([partial(_create, kube, each, over_quota) for each in planned.create])
     annotate = partial(_annotate, kube, namespace)
     upkeep = [partial(annotate, name, retention.ANNOTATION_VOLUME_DELETED, at) for name, at in planned.mark.items()]
     upkeep += [
@@ -134,6 +217,10 @@ async def _reconcile(
     ]
     expired = set(planned.delete)
     upkeep += [partial(_expire, kube, namespace, each, observed) for each in observed.snapshots if each.name in expired]
+    # A tenant has not chosen the default schedule's `keep` to fit its quota, which would stop the backups forever.
+    if schedule.is_default:
+        surplus = plan.choose_for_quota(observed, len(over_quota))
+        upkeep += [partial(kube.delete, VolumeSnapshot, name, namespace) for name in surplus if name not in expired]
     if _must_record_keep_days(resource, spec, before=before, after=planned.status):
         # Snapshots sort by the time of their run, so the newest of each volume is stored last.
         newest = {each.volume: each.content for each in sorted(observed.snapshots) if each.ready}
@@ -172,12 +259,13 @@ def _must_record_keep_days(
 
 async def _observe(
     kube: KubeClient,
-    schedule: CurveSnapshotSchedule,
+    listed: ListedSchedule,
     spec: ScheduleSpec,
     classes: Mapping[str, VolumeSnapshotClass],
     volumes: Mapping[str, BoundVolume],
 ) -> Observed:
     """Read and summarize the PVCs and VolumeSnapshots of a schedule."""
+    schedule = listed.resource
     # The schedule's own class takes precedence over a companion of the same driver.
     by_driver = {each.driver: class_name for class_name, each in reversed(list(classes.items()))}
     # The lists are strict, so an object that cannot be decoded fails the schedules of its namespace, and no others.
@@ -188,13 +276,15 @@ async def _observe(
         is_bound = claim.status.phase == "Bound" and not claim.is_deleting
         if is_bound and volume and (class_name := by_driver.get(volume.driver)):
             application = claim.metadata.labels.get(names.LABEL_INSTANCE, "")
-            claims.append(Claim(claim.name, volume.name, class_name, _is_block(volume), application))
+            created = claim.metadata.creation_timestamp
+            claims.append(Claim(claim.name, volume.name, class_name, _is_block(volume), application, created))
     snapshots = []
     selector = selectors.match_labels({LABEL_SCHEDULE: schedule.name})
     async for item in kube.list(VolumeSnapshot, schedule.namespace, labels=selector, strict=True):
         if snapshot := retention.parse_snapshot(item):
             snapshots.append(snapshot)
-    return Observed({each: parse_class(classes[each]) for each in by_driver.values()}, claims, snapshots, volumes)
+    parsed = {each: parse_class(classes[each]) for each in by_driver.values()}
+    return Observed(parsed, claims, snapshots, volumes, listed.is_default)
 
 
 def _is_block(volume: BoundVolume) -> bool:
@@ -202,9 +292,17 @@ def _is_block(volume: BoundVolume) -> bool:
     return bool(_BLOCK_HANDLE.fullmatch(volume.handle))
 
 
-async def _create(kube: KubeClient, manifest: Manifest) -> None:
-    """Create a VolumeSnapshot. AlreadyExists is a failure, because somebody else may have taken the name."""
-    await kube.create(VolumeSnapshot, manifest)
+async def _create(kube: KubeClient, manifest: Manifest, over_quota: list[Manifest]) -> None:
+    """Create a VolumeSnapshot, and add it to `over_quota` if a ResourceQuota refuses it.
+
+    AlreadyExists is a failure too, because somebody else may have taken the name.
+    """
+    try:
+        await kube.create(VolumeSnapshot, manifest)
+    except CurveError as error:
+        if "exceeded quota" in error.what:
+            over_quota.append(manifest)
+        raise
     SCHEDULED_SNAPSHOTS.inc()
 
 

@@ -20,6 +20,7 @@ spec:
   encryption: {secretName: master-keys}
   backup:
     metadata: {intervalSeconds: 600, keep: 9}
+    defaultSchedule: {enabled: false, schedule: "@weekly", timeZone: Europe/Berlin, keep: 9, keepDeletedDays: 90}
     s3: {bucket: backups, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
          caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 labels: {example.com/mark: labelled}
