@@ -274,10 +274,11 @@ def test_rolling_update_with_exclusive_locking_mode_loses_no_commit(space: Claim
 
 
 @pytest.mark.slow
-def test_frozen_mount_keeps_a_database_with_exclusive_locking_mode(space: Claim) -> None:
+@pytest.mark.parametrize("old_mode", ["exclusive", "normal"])
+def test_frozen_mount_keeps_a_database_from_a_pod_with_exclusive_locking_mode(space: Claim, old_mode: str) -> None:
     """If its lock expired, both pods would write to the `-wal` file, each at the position that it remembers."""
-    here, there = (path / "frozen.db" for path in space.paths)
-    with wal_pod(here, "exclusive") as old, wal_pod(there, "exclusive") as new:
+    here, there = (path / f"frozen-{old_mode}.db" for path in space.paths)
+    with wal_pod(here, old_mode) as old, wal_pod(there, "exclusive") as new:
         assert old.insert("before") == "committed"
         assert new.insert("refused") == "database is locked"
         # The volume host would replace a data process that does not respond.
@@ -285,7 +286,7 @@ def test_frozen_mount_keeps_a_database_with_exclusive_locking_mode(space: Claim)
         for pid in frozen:
             os.kill(pid, signal.SIGSTOP)
         try:
-            until(lambda: new.insert("new") == "committed" or "/claim/frozen.db" in reported_paths(space))
+            until(lambda: new.insert("new") == "committed" or f"/claim/{here.name}" in reported_paths(space))
         finally:
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)

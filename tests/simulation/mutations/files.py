@@ -119,7 +119,7 @@ def expired_mounts_lose_databases(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("An SQLite database without a lock file is taken from a writer that has not been fenced", FILES, "databases")
 def expired_mounts_lose_sqlite_locks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "_may_write_sqlite_database", lambda *_: False)
+    patch.setattr(locks, "_may_have_sqlite_lock", lambda *_, **__: False)
 
 
 @mutation("A free lock is granted although it is a waiter's turn", FILES, "lock queues")

@@ -200,9 +200,16 @@ async def test_silent_mount_keeps_its_exclusive_lock_on_an_sqlite_database_until
         each.mount.files.stop()
 
 
-async def test_silent_reader_of_an_sqlite_database_loses_its_lock(world: Any) -> None:
+async def test_silent_reader_of_an_sqlite_database_keeps_out_only_writers_until_it_is_fenced(world: Any) -> None:
+    """In WAL mode, a program that writes has no more than this shared lock on the database itself."""
     ino = await create_file(world, b"app.db")
     silent = Process(world, world.mount(1), ino)
+    other = Process(world, world.mount(2), ino)
+    reported: list[int] = []
+    other.mount.requests.locks.on_database_refused = reported.append
     assert await silent.lock(fcntl.F_RDLCK, SHARED_FIRST, SHARED_LAST)
     world.wait(int(3 * SESSION_TTL))
-    assert await Process(world, world.mount(2), ino).lock(fcntl.F_WRLCK, PENDING, SHARED_LAST)
+    assert await other.lock(fcntl.F_RDLCK, SHARED_FIRST, SHARED_LAST) and not reported
+    assert not await other.lock(fcntl.F_WRLCK, PENDING, SHARED_LAST) and reported == [ino]
+    world.apply(RequestHeader(1, 1, 0), EvictSession(1))
+    assert await other.lock(fcntl.F_WRLCK, PENDING, SHARED_LAST)

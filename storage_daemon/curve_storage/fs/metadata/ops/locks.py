@@ -10,8 +10,9 @@ If that is revoked before the locks are returned, the mount counts as holding ex
 
 A *database lock* (see `fs.protocol.database_locks`) is granted to one mount at a time, even if it is shared. The locks
 on a database's lock file stay until their session has ended. Revoking them would not stop the old holder, which writes
-to the database's other files, and may take no further lock before it does. For the same reason, a session that may
-have an exclusive *SQLite lock* keeps its locks on that file until it has ended.
+to the database's other files, and may take no further lock before it does. For the same reason, a
+session that may have an *SQLite lock* keeps its locks on that file until it has ended. That includes a shared one,
+which is all that a writer in WAL mode has on the database itself.
 
 A *session* is the record of one mount. It has *expired* if the mount has sent no command for SESSION_TTL, and it
 becomes alive again with the next one. It has *ended*, which is final, after an unmount or an eviction.
@@ -140,17 +141,16 @@ def _is_database_lock_file(partition: Partition, ino: int) -> bool:
     return database_locks.locked_byte(partition.peek(ino)) is not None
 
 
-def _may_write_sqlite_database(locks: LockTable, session: int) -> bool:
+def _may_have_sqlite_lock(locks: LockTable, session: int, *, only_exclusive: bool = False) -> bool:
     if locks.taken_by and locks.taken_by == session and locks.is_sqlite:
         return True
-    return any(
-        lock.session == session and lock.exclusive and database_locks.is_sqlite_lock(lock) for lock in locks.held
-    )
+    held = (lock for lock in locks.held if lock.session == session and (lock.exclusive or not only_exclusive))
+    return any(database_locks.is_sqlite_lock(lock) for lock in held)
 
 
 def _needs_fencing(partition: Partition, ino: int, session: int) -> bool:
     """Return whether a session's locks on a file protect other files too, so that they must never be revoked."""
-    return _is_database_lock_file(partition, ino) or _may_write_sqlite_database(_load(partition, ino), session)
+    return _is_database_lock_file(partition, ino) or _may_have_sqlite_lock(_load(partition, ino), session)
 
 
 def _keeps_locks(partition: Partition, ino: int, session: int) -> bool:
@@ -160,22 +160,23 @@ def _keeps_locks(partition: Partition, ino: int, session: int) -> bool:
     return _needs_fencing(partition, ino, session) and not sessions.load(partition, session).ended
 
 
-def _find_expired_sqlite_writer(partition: Partition, ino: int, locks: LockTable) -> int:
+def _find_expired_sqlite_user(partition: Partition, ino: int, locks: LockTable, *, only_exclusive: bool) -> int:
     """Return the session that keeps its SQLite locks on a file although it has expired, or 0."""
     for session in sorted({locks.taken_by, *(lock.session for lock in locks.held)}):
-        is_silent = _may_write_sqlite_database(locks, session) and not sessions.is_alive(partition, session)
-        if is_silent and _keeps_locks(partition, ino, session):
+        has_lock = _may_have_sqlite_lock(locks, session, only_exclusive=only_exclusive)
+        if has_lock and not sessions.is_alive(partition, session) and _keeps_locks(partition, ino, session):
             return session
     return 0
 
 
-def _find_database_holder(partition: Partition, ino: int, locks: LockTable) -> int:
+def _find_database_holder(partition: Partition, ino: int, locks: LockTable, *, for_reader: bool = False) -> int:
     """Return the session that keeps other mounts from using a database until it closes that or is fenced, or 0.
 
-    For a lock file, this is the session with the database lock, which may be among the local locks.
+    For a lock file, this is the session with the database lock, which may be among the local locks. With
+    `for_reader`, shared SQLite locks do not count.
     """
     if not _is_database_lock_file(partition, ino):
-        return _find_expired_sqlite_writer(partition, ino, locks)
+        return _find_expired_sqlite_user(partition, ino, locks, only_exclusive=for_reader)
     inode = partition.peek(ino)
     holders = [locks.taken_by, *(lock.session for lock in locks.held if database_locks.is_database_lock(inode, lock))]
     return next((session for session in holders if session and _keeps_locks(partition, ino, session)), 0)
@@ -185,7 +186,8 @@ def _check_database_not_in_use(partition: Partition, ino: int, locks: LockTable,
     """Fail with DATABASE_IN_USE if a database lock or an SQLite lock is requested, and another mount is the holder."""
     inode = partition.peek(ino)
     is_for_database = database_locks.is_sqlite_lock(requested) or database_locks.is_database_lock(inode, requested)
-    if is_for_database and _find_database_holder(partition, ino, locks) not in (0, requested.session):
+    holder = _find_database_holder(partition, ino, locks, for_reader=not requested.exclusive) if is_for_database else 0
+    if holder not in (0, requested.session):
         fail(DATABASE_IN_USE)
 
 
