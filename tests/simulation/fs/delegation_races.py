@@ -10,9 +10,11 @@ from contextlib import suppress
 from typing import Any
 
 from curve_storage.fs.client.local_locks import MIN_REQUESTS
+from curve_storage.fs.protocol.requests.delegations import MAX_RECALL_SECONDS
 from curve_storage.fs.protocol.requests.directories import CreateInode
 from curve_storage.fs.protocol.requests.invalidations import HOLD_SECONDS
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from tests.simulation.fs import store
 from tests.simulation.fs.coherence import Content, kernel_of
 from tests.simulation.fs.coherence_races import MAX_DELAY
 from tests.simulation.fs.content_races import ContentRaceWorkload
@@ -34,7 +36,7 @@ class DelegationRaceWorkload(ContentRaceWorkload):
         run: Any = self._run
         for scenario in (
             self._closed_reader, self._failed_create, self._local_locks, self._revoked_but_unchanged,
-            self._revoked_mapping, self._revoked_writes,
+            self._revoked_mapping, self._revoked_writes, self._slow_holder,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -101,6 +103,20 @@ class DelegationRaceWorkload(ContentRaceWorkload):
             await asyncio.sleep(3 * _SETTLED)
             self._require(await self._read_all(self.reader, subject), [2, 3], "late writes are missing")
             await kernel.sync(late)
+
+    async def _slow_holder(self, subject: Content) -> None:
+        """The writer is in contact, but cannot reach the object store until after its delegation has been revoked."""
+        network = self.world.network
+        links = {(self.writer.process.name, store.NAME)}
+        async with self._opened(self.writer, subject, os.O_RDWR) as slow:
+            network.set_cut(network.cut | links)
+            self.world.scheduler.later(MAX_RECALL_SECONDS + 20, lambda: network.set_cut(network.cut - links))
+            await self.writer.kernel.write_through(slow, 0, marked(1, PAGE) * 32)
+            async with self._opened(self.reader, subject, os.O_RDWR) as handle:
+                self._require((await self.reader.kernel.stat(subject.node)).size, 0, "the writes were not delayed")
+                await self.reader.kernel.write(handle, 0, marked(2, PAGE))
+            self._require(await self._read_all(self.reader, subject), [2] + [1] * 31, "a live mount has lost writes")
+            await self.writer.kernel.sync(slow)
 
     async def _local_locks(self, subject: Content) -> None:
         """A recall returns the locks that were granted under the delegation, and a revocation leaves them in force."""

@@ -209,6 +209,10 @@ def _check_may_change(partition: Partition, session: sessions.MountSession, sess
     # A mount whose lock on the file was revoked must not overwrite the data of the next lock holder.
     if journaled.changes_content(command):
         locks.check_not_revoked(partition, command.ino, session_id)  # type: ignore[union-attr]
+        delegations.check_former_holder(partition, command.ino, session_id)  # type: ignore[union-attr]
+    # These lead to changes, which must not be based on content that lacks the former holder's writes.
+    elif isinstance(command, AcquireDelegation) or (isinstance(command, SetLock) and not command.release):
+        delegations.check_former_holder(partition, command.ino, session_id)
 
 
 def _run_mount_command(

@@ -347,11 +347,18 @@ class Inode(msgspec.Struct, array_like=True):
     delegated_to: int = 0
     """The session of the mount that may have unsent writes to this file, or 0. See `fs.metadata.ops.delegations`."""
     revoked_from: int = 0
-    """The session whose delegation was last revoked, until another mount changes the content. Otherwise 0."""
+    """The session whose delegation was last revoked, until it returns that or another changes the content."""
 
     def accepts_delayed_writes(self, session: int) -> bool:
         """Return whether the writes that a mount has acknowledged under its delegation can overwrite no newer data."""
         return session in (self.delegated_to, self.revoked_from)
+
+    def end_delegation(self, session: int) -> None:
+        """Record that a mount has no more delayed writes, whether its delegation was in force or has been revoked."""
+        if self.delegated_to == session:
+            self.delegated_to = 0
+        if self.revoked_from == session:
+            self.revoked_from = 0
 
     def is_delegated_elsewhere(self, session: int) -> bool:
         """Return whether a mount other than `session` may have writes to this file that the inode does not show."""

@@ -182,6 +182,7 @@ async def test_locks_outlast_a_revoked_delegation(world: Any, busy: Locker, is_f
     assert await locking.find_conflict(world.node, held) is not None
     blocking = asyncio.create_task(locking.acquire_blocking(world.node, handle, held))
     await asyncio.sleep(1)
+    world.mounts[1] = busy.mount
     busy.table.end()
     await asyncio.sleep(1)
     await busy.mount.write(b"still locked", flags=os.O_DSYNC)

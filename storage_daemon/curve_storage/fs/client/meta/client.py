@@ -368,7 +368,7 @@ class RemoteMetadataClient(MetadataClient):
         deadline = self.calls.deadline()
         clock_advanced_at = self.clock.monotonic()
         if leased.delegated:
-            reason = f"mount {leased.session:016x} to commit its writes, for at most {MAX_RECALL_SECONDS:g} s"
+            reason = f"mount {leased.session:016x} to commit its writes to a file"
         else:
             reason = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s"
         delay = 0.002

@@ -50,8 +50,7 @@ def write(partition: Partition, request: Write) -> InodeReply:
     file_charges.charge(partition, inode, already_charged)
     inode.mtime = request.time
     inode.ctime = max(inode.ctime, request.time)
-    if inode.delegated_to == request.returned_by:
-        inode.delegated_to = 0
+    inode.end_delegation(request.returned_by)
     return InodeReply(inode=inode)
 
 

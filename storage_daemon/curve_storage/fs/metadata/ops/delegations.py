@@ -15,6 +15,9 @@ A delegation is *revoked* if its holder has been out of contact for LEASE_TTL, o
 MAX_RECALL_SECONDS. The inode then names that mount in `revoked_from`, until another one changes the content. Up to that
 moment, the writes that it has delayed are still committed. Afterwards they are refused, because they could overwrite
 newer data, and the mount reports the loss to its applications. Appends overwrite nothing, and are always committed.
+
+Only a mount that is out of contact can lose writes in this way. While it is in contact, a revocation merely lets others
+read the file. Their changes and locks go on recalling the delegation, until the mount has returned it.
 """
 
 from __future__ import annotations
@@ -48,6 +51,23 @@ def check_inode(inode: Inode | None, session_id: int) -> None:
         raise LeaseConflictError(0, InodeLease(inode.delegated_to, inode.quota_dir), inode.ino, delegated=True)
 
 
+def check_former_holder(partition: Partition, ino: int, session_id: int) -> None:
+    """Raise LeaseConflictError if another mount is in contact, and may have writes under a revoked delegation."""
+    inode = partition.peek(ino)
+    if inode is not None and inode.revoked_from != session_id and _awaits_former_holder(partition, inode):
+        raise LeaseConflictError(0, InodeLease(inode.revoked_from, inode.quota_dir), ino, delegated=True)
+
+
+def _awaits_former_holder(partition: Partition, inode: Inode) -> bool:
+    # A later holder does not wait, because the former one's writes wait for it.
+    return inode.revoked_from != 0 and not inode.delegated_to and _is_in_contact(partition, inode.revoked_from)
+
+
+def _is_in_contact(partition: Partition, session_id: int) -> bool:
+    session = sessions.load(partition, session_id)
+    return not session.ended and partition.state.clock - session.last_seen <= LEASE_TTL * 1000
+
+
 def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
     """Delegate a file unless it is delegated already. If another mount has it, `check_reply` blocks the command."""
     inode = partition.inode(request.ino)
@@ -56,36 +76,38 @@ def acquire(partition: Partition, request: AcquireDelegation) -> InodeReply:
     if request.has_delayed_writes and not inode.accepts_delayed_writes(request.session):
         return InodeReply()
     if not inode.delegated_to:
+        inode.end_delegation(request.session)
         inode.delegated_to = request.session
         partition.mark_changed(inode)
     return InodeReply(inode=inode)
 
 
 def return_delegation(partition: Partition, request: ReturnDelegation) -> InodeReply:
-    """End a file's delegation if the mount that sent the request holds it."""
+    """End a file's delegation if the mount that sent the request holds it, or if it was revoked from that mount."""
     inode = partition.inode(request.ino)
-    if inode.delegated_to == request.session:
-        inode.delegated_to = 0
+    if inode.accepts_delayed_writes(request.session):
+        inode.end_delegation(request.session)
         partition.mark_changed(inode)
     return InodeReply(inode=inode)
 
 
 def describe(partition: Partition, request: RecallDelegation) -> DelegationReply:
-    """Return whether a mount still has a file's delegation, and whether it can be revoked."""
+    """Return whether a mount has yet to return a file's delegation, and whether that can be revoked."""
     inode = partition.peek(request.ino)
     # Under a write lease, the sender must recall that first. It finds this out when it repeats its request.
-    if inode is None or inode.delegated_to != request.holder or inode.lease in partition.state.leases:
+    if inode is None or inode.lease in partition.state.leases:
         return DelegationReply()
-    holder = sessions.load(partition, request.holder)
-    is_silent = partition.state.clock - holder.last_seen > LEASE_TTL * 1000
-    return DelegationReply(still_held=True, is_abandoned=holder.ended or is_silent)
+    if inode.delegated_to == request.holder:
+        return DelegationReply(still_held=True, is_abandoned=not _is_in_contact(partition, request.holder))
+    return DelegationReply(still_held=inode.revoked_from == request.holder and _awaits_former_holder(partition, inode))
 
 
 def revoke(partition: Partition, request: RevokeDelegation) -> Reply:
     """End a delegation without its holder's consent, if that is allowed."""
     state = describe(partition, RecallDelegation(request.ino, request.holder))
     # Unlike `inode`, `peek` keeps the ID of an expired write lease, so that its late journal can still be applied.
-    if state.still_held and (state.is_abandoned or request.force) and (inode := partition.peek(request.ino)):
+    inode = partition.peek(request.ino)
+    if state.still_held and (state.is_abandoned or request.force) and inode is not None and inode.delegated_to:
         mark_revoked(inode)
         partition.mark_changed(inode)
     return Reply()

@@ -13,7 +13,10 @@ from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, Inod
 from curve_storage.fs.protocol.requests.traits import Changes, CommandTraits, QueryTraits, Sender, UnderLease, WhenFull
 
 MAX_RECALL_SECONDS: Final = 30.0
-"""Seconds after which a delegation is revoked from a mount that is in contact, but has not returned it."""
+"""Seconds after which a delegation is revoked from a mount that is in contact, but has not returned it.
+
+That lets other mounts read the file. Their changes still wait.
+"""
 CHANGED_SINCE_REVOCATION: Final = errno.ECANCELED
 """The errno with which a delayed `Write` is refused, because it could overwrite newer data of another mount."""
 
@@ -22,7 +25,7 @@ class DelegationReply(Reply):
     """The reply to `RecallDelegation`.
 
     Attributes:
-        still_held: Whether the mount still has the delegation.
+        still_held: Whether the mount has yet to return the delegation.
         is_abandoned: Whether that mount has ended or is out of contact, so that the delegation can be revoked.
     """
 
