@@ -54,6 +54,15 @@ def test_file_that_is_renamed_while_open_has_its_data(here: Path, there: Path) -
         assert (there / "config").read_bytes() == b"new"
 
 
+def test_file_that_is_renamed_while_mapped_has_its_data(here: Path, there: Path) -> None:
+    with opened(here / "config.tmp", os.O_CREAT | os.O_RDWR) as file:
+        os.ftruncate(file, 3)
+        with mmap.mmap(file, 3) as mapping:
+            mapping[:] = b"new"
+            os.rename(here / "config.tmp", here / "config")
+            assert (there / "config").read_bytes() == b"new"
+
+
 def test_mapped_data_is_seen_after_the_writer_has_exited(here: Path, there: Path) -> None:
     subprocess.run([sys.executable, "-S", "-c", MAPPING_WRITER, here / "file", str(8 * MiB)], check=True)
     assert (there / "file").read_bytes().count(b"x") == 8 * MiB
@@ -86,6 +95,36 @@ def test_sendfile_and_mappings_of_an_open_file_see_a_change(here: Path, there: P
             assert (mapping[:], send(file.fileno())) == (b"V", b"Version 2, longer")
             writer.truncate(4)
             assert send(file.fileno()) == b"Vers"
+
+
+@pytest.mark.parametrize("size", [5000, 200_000, 1_500_000])
+def test_sendfile_ends_where_the_other_mount_has_cut_the_file(here: Path, there: Path, size: int) -> None:
+    (here / "file").write_bytes(b"x" * 3 * MiB)
+    with opened(there / "file", os.O_RDONLY) as file:
+        os.pread(file, 1, 0)
+        os.truncate(here / "file", size)
+        assert len(send(file)) == size
+
+
+def test_sendfile_sees_both_of_two_concurrent_appends(here: Path, there: Path) -> None:
+    (here / "log").touch()
+    barrier = threading.Barrier(2, timeout=20)
+
+    def append(directory: Path) -> list[int]:
+        sizes = []
+        with (
+            opened(directory / "log", os.O_WRONLY | os.O_APPEND) as log,
+            opened(directory / "log", os.O_RDONLY) as file,
+        ):
+            for _ in range(30):
+                barrier.wait()
+                os.write(log, b"x")
+                barrier.wait()
+                sizes.append(len(send(file)))
+        return sizes
+
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(append, (here, there))) == [list(range(2, 62, 2))] * 2
 
 
 def test_sendfile_sees_a_write_that_raced_with_the_open(here: Path, there: Path) -> None:

@@ -484,11 +484,24 @@ class Filesystem:
                 await file.flush()
 
     async def flush_by_name(self, parent: int, name: bytes) -> None:
-        """Commit the staged writes of the file that a directory entry refers to, if there is such a file."""
-        if any(file.staging_files for file in self.files.values()):
+        """Call `flush_for_new_name` for the file that a directory entry refers to, if there is such a file."""
+        if self.handles.errors or any(
+            file.staging_files or self._may_be_mapped(ino) for ino, file in self.files.items()
+        ):
             reply = await self.metadata.query(parent, Lookup(parent, name), expected=_MISSING)
             if reply.inode is not None:
-                await self.flush(reply.inode.ino)
+                await self.flush_for_new_name(reply.inode.ino)
+
+    async def flush_for_new_name(self, ino: int) -> None:
+        """Commit all that was written to a file, also through mappings, before a rename or link publishes it.
+
+        Raises an error if writes were dropped, now or earlier, and the program that has made them does not know yet.
+        """
+        if ino in self.files:
+            with self.using(ino) as file:
+                await self._write_back_mappings(file)
+                await file.flush()
+            self._write_errors.raise_for_new_name(ino)
 
     async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""

@@ -14,10 +14,37 @@ from __future__ import annotations
 
 import asyncio
 import mmap
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 UNKNOWN_VERSION: Final = -1
 _PAGE: Final = mmap.PAGESIZE
+_POLL_SECONDS: Final = 0.002
+
+
+class UnansweredRead:
+    """A context manager that keeps a read into the kernel's pages in the list `reads` while it is in progress."""
+
+    def __init__(self, reads: list[UnansweredRead], offset: int) -> None:
+        self._reads = reads
+        self.start = offset
+
+    def __enter__(self) -> UnansweredRead:
+        self._reads.append(self)
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._reads.remove(self)
+
+    async def wait_for_lower_reads(self) -> None:
+        """Wait for the reads in progress at lower offsets. Call it before the reply to a read beyond the file's end.
+
+        After another mount has shortened a file, the kernel takes the end of the first short reply for the new size,
+        and ignores the other replies in progress. The read that has the real end must therefore be answered first.
+        """
+        for read in [each for each in self._reads if each.start < self.start]:
+            while read in self._reads:
+                await asyncio.sleep(_POLL_SECONDS)
 
 
 class UnansweredWrite:
@@ -56,6 +83,8 @@ class KernelView:
             does that at some time after the reply to the open.
         drop: The task that drops the pages last, until it has finished.
         is_drop_queued: Whether that task has yet to begin, so that it also covers a further change.
+        wait_for_setattr: Waits until the kernel has processed the last reply to SETATTR. None if it is known to have.
+        reads: The reads into the kernel's pages that have not been answered.
         writes: The writes from the kernel's pages that have not been answered, oldest first.
     """
 
@@ -67,7 +96,16 @@ class KernelView:
         self.is_initialized = False
         self.drop: asyncio.Task[None] | None = None
         self.is_drop_queued = False
+        self.wait_for_setattr: Callable[[], Awaitable[None]] | None = None
+        self.reads: list[UnansweredRead] = []
         self.writes: list[UnansweredWrite] = []
+
+    async def wait_until_size_can_be_raised(self) -> None:
+        """Wait for the kernel to process the replies to SETATTR, whose size it adopts even if it has a newer one."""
+        while (wait := self.wait_for_setattr) is not None:
+            await wait()
+            if self.wait_for_setattr is wait:
+                self.wait_for_setattr = None
 
     def on_own_change(self, version: int) -> None:
         """Record that a change that the kernel's pages already include has created this version.

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, Protocol
@@ -30,7 +31,7 @@ from curve_storage.aio.tasks import TaskSet
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.handle_bits import uses_page_cache
 from curve_storage.fs.client.handles import HandleTable
-from curve_storage.fs.client.kernel_view import UNKNOWN_VERSION, UnansweredWrite
+from curve_storage.fs.client.kernel_view import UNKNOWN_VERSION, UnansweredRead, UnansweredWrite
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.protocol.model import Inode
@@ -193,6 +194,7 @@ class PageCache:
         # Before the fetch has finished, a read would fill the pages with the old content again.
         inode = await fetch
         if inode is not None:
+            await file.kernel_view.wait_until_size_can_be_raised()
             with suppress(OSError):
                 await asyncio.get_running_loop().run_in_executor(self._executor, self._drop_ranges, inode, changed)
 
@@ -227,11 +229,10 @@ class PageCache:
         view = file.kernel_view
         if earlier is not None:
             await asyncio.wait([earlier])
+        await view.wait_until_size_can_be_raised()
         view.is_drop_queued = False
-        size = file.local_view(file.content.known_inode()).size
-        view.size = max(view.size, size)
         try:
-            await asyncio.get_running_loop().run_in_executor(self._executor, self._drop_and_extend, file.ino, size)
+            await self._drop_and_resize(file)
         except OSError:
             view.version = UNKNOWN_VERSION
             raise
@@ -239,10 +240,21 @@ class PageCache:
             if view.drop is asyncio.current_task():
                 view.drop = None
 
-    def _drop_and_extend(self, ino: int, size: int) -> None:
+    async def _drop_and_resize(self, file: OpenFile) -> None:
+        view = file.kernel_view
+        size = file.local_view(file.content.known_inode()).size
+        has_shrunk = 0 < size < view.size
+        view.size = max(view.size, size)
+        loop = asyncio.get_running_loop()
+        await loop.run_in_executor(self._executor, self._drop_and_extend, file.ino, size, has_shrunk)
+
+    def _drop_and_extend(self, ino: int, size: int, has_shrunk: bool) -> None:
         self.kernel.invalidate_pages(ino)
         # Dropping the pages makes the kernel discard a reply that carries the new size.
         self._extend(ino, size)
+        if has_shrunk:
+            # That has left an empty last page. Read-ahead would skip it, and so take its end for that of the file.
+            self.kernel.invalidate_range(ino, size - 1, size)
 
     async def extend_size(self, ino: int, size: int) -> None:
         """Raise a file's size in the kernel. sendfile(2) and RWF_APPEND use that size even if it has expired."""
@@ -277,7 +289,17 @@ class PageCache:
         file = self._files.get(ino)
         return file is None or (file.kernel_view.drop is None and not self._is_stale(file))
 
-    # ---- Writes of this mount
+    # ---- Requests of this mount
+
+    def on_setattr(self, ino: int, wait_until_processed: Callable[[], Awaitable[None]]) -> None:
+        """Record that the kernel is sent a reply to SETATTR, with the newest known size."""
+        if (file := self._files.get(ino)) is not None:
+            file.kernel_view.wait_for_setattr = wait_until_processed
+
+    def reading(self, ino: int, handle: int, offset: int) -> UnansweredRead:
+        """Return a context manager for the time until a read is answered."""
+        file = self._files.get(ino)
+        return UnansweredRead(file.kernel_view.reads if file is not None and uses_page_cache(handle) else [], offset)
 
     def writing(self, ino: int, offset: int, data: memoryview, *, is_cached: bool) -> UnansweredWrite:
         """Return a context manager that records a write as unanswered, if its data is in the pages (`is_cached`)."""
@@ -311,8 +333,9 @@ class PageCache:
             view.size = max(view.size, end)
             view.postponements = view.size // _BYTES_PER_CHECK
         elif self.has_caching_handle(ino):
-            # The write has bypassed the pages that other handles have cached.
-            await self._drop_pages(ino)
+            # The write has bypassed the pages that other handles have cached. An append may also have landed after
+            # those of other mounts, and so beyond the size that the kernel derives from its own offset.
+            await self._drop_and_resize(file)
         else:
             # There may be pages from an earlier open, which the next open must not keep.
             view.is_initialized = False

@@ -25,6 +25,7 @@ import errno
 import os
 
 from curve_storage.aio import eager
+from curve_storage.fs.client.handle_bits import may_write
 from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
@@ -71,6 +72,12 @@ class WriteErrors:
     def raise_for_close(self, handle: int) -> None:
         if error_number := self._unreported_error(handle):
             raise OSError(error_number, os.strerror(error_number))
+
+    def raise_for_new_name(self, ino: int) -> None:
+        """Raise the error of a file's writable handle, unless a write or an fsync has returned it."""
+        for handle in self._handles.by_inode.get(ino, ()):
+            if may_write(handle) and handle not in self._handles.failed_write:
+                self.raise_for_close(handle)
 
     async def raise_for_sync(self, file: OpenFile, handle: int) -> None:
         """Raise the error in any of the three records. The file's inode must have just been fetched."""

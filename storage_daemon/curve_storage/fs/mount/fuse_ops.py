@@ -23,6 +23,7 @@ import errno
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from curve_storage.fs.client.filesystem import Filesystem
@@ -237,7 +238,7 @@ class FilesystemOperations(Operations):
         linked = abi.LINK_IN.unpack_from(body)[0]
         name = _names(body, abi.LINK_IN.size)[0]
         # As for a rename, the data must be stored before the name.
-        await self._files.flush(linked)
+        await self._files.flush_for_new_name(linked)
         caching = self._cache.begin(request)
         self._listings.forget(ino)
         inode = await self._files.change_inode(ino, Link(linked, ino, name, self._files.now()), request.fuse_request_id)
@@ -332,6 +333,7 @@ class FilesystemOperations(Operations):
         # Dropping outdated pages here could deadlock with a truncation. Leave it to the GETATTR before the next read.
         if not self._files.pages.is_current(ino):
             caching.is_cacheable = False
+        self._files.pages.on_setattr(ino, partial(self._cache.wait_until_processed, caching))
         return self._replies.attributes(inode, caching, is_getattr=False)
 
     async def _statfs(self, request: Request, ino: int, body: memoryview) -> bytes:
@@ -352,7 +354,10 @@ class FilesystemOperations(Operations):
         pages = self._files.pages
         pages.on_used(inode, handle)
         written = pages.unanswered_data(inode, handle, offset, size)
-        data = await self._files.read(inode, offset, size, request.flags)
+        with pages.reading(inode, handle, offset) as read:
+            data = await self._files.read(inode, offset, size, request.flags)
+        if not data:
+            await read.wait_for_lower_reads()
         written += pages.unanswered_data(inode, handle, offset, size)
         return overlay(data, offset, written) if written else data
 

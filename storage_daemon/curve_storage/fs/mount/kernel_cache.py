@@ -160,6 +160,10 @@ class KernelCache:
         may_have_acl = sent.had_xattrs or inode.ino in self._with_acl
         return 0.0 if may_have_acl and not is_getattr else timeout
 
+    async def wait_until_processed(self, reply: KernelReply) -> None:
+        """Wait until the kernel has processed a reply that was passed to `cache_attributes`."""
+        await self._pending.wait_for_any(set(reply.inos), [reply])
+
     def may_cache_getattr(self, ino: int) -> bool:
         """Return whether the next GETATTR reply for an inode may be cached. Call this once for each request."""
         sent = self._inodes.get(ino)

@@ -13,7 +13,7 @@ import pytest
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.invalidations import ChangedRange
-from curve_storage.fuse import abi
+from curve_storage.fuse import abi, threads
 from curve_storage.fuse.request import Request
 from curve_storage.units import MiB
 from tests.unit.fs.client.test_races import until
@@ -86,6 +86,49 @@ async def test_invalidation_drops_the_pages_and_raises_the_size(reader: Reader) 
     assert reader.notified == ["drop", 6] and await reader.read() == b"longer"
     await reader.getattr()
     assert reader.notified == ["drop", 6]
+
+
+async def test_append_raises_the_size_beyond_what_another_mount_has_appended(reader: Reader) -> None:
+    await reader.open(os.O_WRONLY | os.O_APPEND)
+    await reader.change_elsewhere(b"longer")
+    request = Request(1000, False, 0, 0, THREAD)
+    request.flags = os.O_APPEND
+    await asyncio.create_task(reader.mount.requests.write(request, reader.ino, reader.handle, 3, memoryview(b"!")))
+    assert reader.notified == ["drop", 7]
+
+
+async def test_size_is_raised_only_after_the_kernel_has_processed_a_reply_to_setattr(
+    reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runnable = {THREAD: 1.0}
+    monkeypatch.setattr(threads, "cpu_time_if_runnable", runnable.get)
+    body = memoryview(bytes(abi.SETATTR_IN.size))
+    await reader.mount.requests._setattr(Request(0, False, 0, 0, THREAD), reader.ino, body)
+    await reader.change_elsewhere(b"longer")
+    revalidation = asyncio.create_task(reader.files.revalidate(reader.ino, []))
+    done, _ = await asyncio.wait([revalidation], timeout=0.05)
+    runnable.clear()
+    await revalidation
+    assert not done and reader.notified == ["drop", 6]
+
+
+async def test_read_beyond_a_new_end_is_answered_after_the_read_that_finds_the_end(world: Any, reader: Reader) -> None:
+    await reader.change_elsewhere(b"x" * 9000)
+    await reader.getattr()
+    reader.notified.clear()
+    await world.mount(99).files.flush_and_execute(0, SetAttributes(reader.ino, 5, size=5000))
+    await reader.files.revalidate(reader.ino, [])
+    assert reader.notified == ["drop", 5000, (4999, 5000)]
+    answered = []
+
+    async def read(offset: int) -> None:
+        data = await reader.mount.requests.read(
+            Request(0, False, 0, 0, THREAD), reader.ino, reader.handle, offset, 8192
+        )
+        answered.append(len(data))
+
+    await asyncio.gather(read(0), read(8192))
+    assert answered == [5000, 0]
 
 
 async def test_change_of_attributes_keeps_the_pages(world: Any, reader: Reader) -> None:

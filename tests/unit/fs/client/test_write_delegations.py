@@ -25,7 +25,7 @@ from curve_storage.fs.protocol.requests.leases import LEASE_TTL, LEASE_VALID_SEC
 from curve_storage.fs.protocol.requests.locks import SetLock
 from curve_storage.fs.protocol.requests.partitions import ImportPage
 from curve_storage.fs.protocol.requests.reservations import ReserveQuota
-from curve_storage.fs.protocol.requests.sessions import EvictSession
+from curve_storage.fs.protocol.requests.sessions import EvictSession, RenewSession
 from curve_storage.fs.protocol.requests.slices import GetSlices, Write
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
@@ -233,6 +233,40 @@ async def test_late_writes_are_committed_if_no_other_mount_has_changed_the_conte
     assert await other.read(os.O_DIRECT) == b"staged!"
 
 
+@pytest.mark.parametrize("change", ["synced write", "staged write", "append", "truncation", "lock"])
+async def test_change_waits_for_the_writes_of_a_slow_mount_that_is_in_contact(
+    world: Any, writer: Any, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "MAX_RECALL_SECONDS", 0.01)
+    may_commit = asyncio.Event()
+    writer.calls.before = lambda _: may_commit.wait()
+    other = world.mount(2)
+    handle = await other.open()
+    assert (stored(world).size, stored(world).revoked_from) == (0, 1)
+    changes = {
+        "synced write": (partial(other.write, b"S", flags=os.O_DSYNC), b"Staged"),
+        "staged write": (partial(other.write, b"S"), b"Staged"),
+        "append": (partial(other.write, b"!", flags=os.O_APPEND), b"staged!"),
+        "truncation": (partial(other.files.flush_and_execute, 0, SetAttributes(world.node, 1, size=5)), b"stage"),
+        "lock": (partial(other.lock, handle), b"staged"),
+    }
+    start, expected = changes[change]
+    changing = asyncio.create_task(start())
+    done, _ = await asyncio.wait([changing], timeout=0.05)
+    may_commit.set()
+    await changing
+    await writer.sync(writer.handle)
+    assert not done and await other.read() == expected
+
+
+async def test_change_does_not_wait_for_a_former_holder_without_writes(world: Any, writer: Any) -> None:
+    await writer.flush()
+    other = await revoke(world)
+    await writer.files.metadata.execute(world.node, RenewSession())
+    await asyncio.wait_for(other.write(b"S", flags=os.O_DSYNC), 5)
+    assert await other.read() == b"Staged"
+
+
 async def test_late_writes_do_not_overtake_those_under_a_later_revoked_delegation(world: Any, writer: Any) -> None:
     other = await revoke(world)
     await other.write(b"new")
@@ -281,3 +315,41 @@ async def test_imported_file_is_not_delegated_to_a_mount_of_the_dumped_file_syst
     world.apply(RequestHeader(1, 2, 0), ImportPage(attempt=1, pairs=pairs))
     reply = world.query(RequestHeader(1, 2, 0, session=7), GetInode(world.node))
     assert reply.leased is None and not reply.inode.delegated_to
+
+
+async def publish(world: Any, mount: Any, call: str) -> None:
+    """Give the file the name `new`, with a rename or a link."""
+    request = Request(next(world.numbers), False, 0, 0, 0)
+    if call == "rename":
+        await asyncio.create_task(mount.requests._move(request, ROOT_INO, ROOT_INO, [b"file", b"new"], 0))
+    else:
+        body = memoryview(abi.LINK_IN.pack(world.node) + b"new\0")
+        await asyncio.create_task(mount.requests._link(request, ROOT_INO, body))
+
+
+@pytest.mark.parametrize("call", ["rename", "link"])
+async def test_mapped_pages_are_stored_before_a_file_gets_a_new_name(world: Any, writer: Any, call: str) -> None:
+    await writer.flush()
+    loop = asyncio.get_running_loop()
+
+    def write_back(ino: int) -> None:
+        asyncio.run_coroutine_threadsafe(writer.files.write_back(999, ino, 0, memoryview(b"mapped!"), 0), loop).result()
+
+    writer.files.kernel.invalidate_pages = write_back
+    await publish(world, writer, call)
+    assert stored(world).size == len(b"mapped!")
+
+
+@pytest.mark.parametrize("call", ["rename", "link"])
+async def test_file_gets_no_new_name_before_its_writer_knows_of_dropped_writes(
+    world: Any, writer: Any, call: str
+) -> None:
+    file = writer.files.files[world.node]
+    async with file.flushing:
+        await file.drop(OSError(errno.ENOSPC, "the store is full"))
+    for _ in range(2):
+        with pytest.raises(OSError, match="No space"):
+            await publish(world, writer, call)
+    with pytest.raises(OSError, match="No space"):
+        await writer.sync(writer.handle)
+    await publish(world, writer, call)
