@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.fs.client.read_cache.policy import MIN_INODES
+from curve_storage.fuse.abi import Fallocate
 from tests.integration.fs.random_io import PAGE, READ_MODES, assert_same, opened, read_file, read_from, report, steps
 
 FILES = ("a", "b", "c")
@@ -41,6 +42,7 @@ PERMISSIONS = (0o600, 0o644, 0o666, 0o700, 0o755, 0o777, 0o777)
 XATTRS = ("user.one", "user.two")
 ACLS = ("system.posix_acl_access", "system.posix_acl_default")
 USER = 65534
+PUNCH_HOLE = int(Fallocate.PUNCH_HOLE | Fallocate.KEEP_SIZE)
 MAX_HELD = 4
 READERS = 3
 MAPPED_BYTES = 64 * PAGE
@@ -93,6 +95,26 @@ def send(descriptor: int) -> bytes:
         return os.pread(copy, sent, 0)
     finally:
         os.close(copy)
+
+
+def splice(descriptor: int) -> bytes:
+    """Read a whole file through a pipe, as copy_file_range(2) does within a mount."""
+    reader, writer = os.pipe()
+    try:
+        data = bytearray()
+        while count := os.splice(descriptor, writer, 1 << 24, offset_src=len(data)):
+            data += os.read(reader, count)
+        return bytes(data)
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def allocate(descriptor: int, mode: int, offset: int, length: int) -> None:
+    """Call fallocate(2), and set the times, which file systems leave alone in different cases."""
+    if _LIBC.fallocate(descriptor, mode, ctypes.c_long(offset), ctypes.c_long(length)):
+        raise OSError(ctypes.get_errno(), "fallocate has failed")
+    os.utime(descriptor)
 
 
 def read_concurrently(descriptor: int) -> list[int]:
@@ -374,6 +396,8 @@ class Comparison:
                 f"ftruncate {offset}": lambda file: os.ftruncate(file, offset),
                 f"write {offset}+{len(data)}": lambda file: os.pwrite(file, data, offset),
                 f"write {len(data)} twice": lambda file: [os.pwrite(file, data, at) for at in (offset, 0)],
+                f"fallocate {offset}+{len(data)}": lambda file: allocate(file, 0, offset, len(data)),
+                f"punch {offset}+{len(data)}": lambda file: allocate(file, PUNCH_HOLE, offset, len(data)),
                 "read in several threads": read_concurrently,
             }
             calls |= self._unchecked_calls(held, status.st_size, data)
@@ -391,8 +415,11 @@ class Comparison:
         """Return the calls that use the cached pages without any request to the mount, if the faults allow them."""
         if self.pause_file.exists():
             return {}
-        # The kernel cannot be told that a file has shrunk, so sendfile may add zeros up to the old size.
-        calls: dict[str, Callable[[int], object]] = {"sendfile": lambda file: send(file)[:size]}
+        # The kernel can miss that a file has shrunk, so these may add zeros up to the old size.
+        calls: dict[str, Callable[[int], object]] = {
+            "sendfile": lambda file: send(file)[:size],
+            "splice": lambda file: splice(file)[:size],
+        }
         mapped_size = min(size, MAPPED_BYTES)
         data = data[:mapped_size]
         if held.mappings:

@@ -139,6 +139,24 @@ class CachingKernel(Kernel):
             with self.using_pages(handle, page_span(offset, len(page))), suppress(OSError):
                 await self._request(Opcode.WRITE, node, body)
 
+    async def open(self, node: int, flags: int) -> Handle:
+        handle = await super().open(node, flags)
+        self._keep_changed_pages(node)
+        return handle
+
+    def _drop_pages(self, node: int, span: range) -> None:
+        super()._drop_pages(node, span)
+        self._keep_changed_pages(node)
+
+    def _keep_changed_pages(self, node: int) -> None:
+        """Undo the drop of pages that have not been written back, which Linux skips."""
+        for offset, (_, page) in self._dirty.get(node, {}).items():
+            self._pages.setdefault(node, {})[offset] = page
+
+    async def flush(self, handle: Handle) -> None:
+        await self.write_back(handle.node)
+        await super().flush(handle)
+
     async def read_through(self, handle: Handle, offset: int, size: int) -> bytes:
         with self.using_pages(handle, page_span(offset, size)):
             return await super().read_through(handle, offset, size)

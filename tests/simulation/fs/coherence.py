@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import itertools
 import os
 from collections.abc import Coroutine
@@ -284,7 +285,27 @@ class KeptOpen(Unflushed):
         task.add_done_callback(self.closing.discard)
 
 
-CONTENT_SUBJECTS = (Content, Unflushed, UnflushedSize, KeptOpen)
+class Mapped(Unflushed):
+    """The first page of a file is changed through a mapping that stays, under a lock."""
+
+    async def prepare(self, kernel: CachingKernel) -> None:
+        await super().prepare(kernel)
+        await kernel.truncate(self.node, PAGE)
+
+    async def change(self, kernel: CachingKernel, number: int) -> int:
+        handle = await kernel.open(self.node, os.O_RDWR)
+        try:
+            await kernel.lock(handle, fcntl.F_WRLCK, None, wait=True)
+            # A page fault waits for a read of the page that is in progress.
+            async with kernel.locked(self.node):
+                kernel.store(handle, 0, marked(number, PAGE))
+            await kernel.lock(handle, fcntl.F_UNLCK, None)
+        finally:
+            await self._after_write(kernel, handle)
+        return number
+
+
+CONTENT_SUBJECTS = (Content, Unflushed, UnflushedSize, KeptOpen, Mapped)
 SUBJECTS = (Owner, DirectoryOwner, Size, Links, Replaced, Recreated, Xattr, Rotated, Listed)
 
 

@@ -11,7 +11,15 @@ from typing import Any
 
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
 from curve_storage.fuse.abi import Opcode
-from tests.simulation.fs.coherence import CONTENT_SUBJECTS, Content, KeptOpen, Unflushed, UnflushedSize, kernel_of
+from tests.simulation.fs.coherence import (
+    CONTENT_SUBJECTS,
+    Content,
+    KeptOpen,
+    Mapped,
+    Unflushed,
+    UnflushedSize,
+    kernel_of,
+)
 from tests.simulation.fs.coherence_races import MAX_DELAY, CoherenceRaceWorkload
 from tests.simulation.fs.contents import marked, marks
 from tests.simulation.fs.kernel import PAGE, Handle
@@ -33,12 +41,14 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
             await run(scenario.__name__, scenario, KeptOpen)
         for scenario in (self._crashed_writer, self._writer_and_new_leader, self._read_lease_of_reader):
             await run(scenario.__name__, scenario, Unflushed, UnflushedSize)
+        for scenario in (self._crashed_writer, self._writer_and_new_leader):
+            await run(scenario.__name__, scenario, Mapped)
         for scenario in (self._sendfile, self._sendfile_just_after_open):
             await run(scenario.__name__, scenario, Content, Unflushed)
         for scenario in (
             self._slow_drop, self._sendfile_after_faults, self._two_writers, self._mapping_under_lock,
             self._revoked_appends, self._resent_append, self._renamed_while_open, self._database_closed,
-            self._two_writers_of_one_page,
+            self._two_writers_of_one_page, self._renamed_while_mapped,
         ):  # fmt: skip
             await run(scenario.__name__, scenario, Content)
 
@@ -102,6 +112,16 @@ class ContentRaceWorkload(CoherenceRaceWorkload):
         reconnect()
         await kernel.flush(handle)
         await kernel.release(handle)
+
+    async def _renamed_while_mapped(self, subject: Content) -> None:
+        kernel = kernel_of(self.writer)
+        async with self._opened(self.writer, subject, os.O_RDWR) as handle:
+            await kernel.truncate(subject.node, PAGE)
+            kernel.store(handle, 0, marked(7, PAGE))
+            await kernel.rename(subject.directory, b"it", subject.directory, b"final", 0)
+            reconnect = self._cut_off(self.writer)
+            self._require(await self._read_all(self.reader, subject), [7], "a renamed file lacks its mapped data")
+            reconnect()
 
     async def _database_closed(self, subject: Content) -> None:
         """The node is cut off just after it has released a database, so no recall could get the data of its log."""

@@ -182,6 +182,11 @@ def renames_do_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "flush_by_name", _nothing)
 
 
+@mutation("A file is renamed before the pages of its mappings are stored", FILES, _CONTENT)
+def renames_leave_mapped_pages(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Filesystem, "flush_for_new_name", Filesystem.flush)
+
+
 @mutation("Staged appends are committed at the offset that the mount has assumed", FILES, _CONTENT)
 def appends_are_committed_as_writes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OpenFile, "_commit_appends", partialmethod(OpenFile._commit_batch, is_last=True))
@@ -197,6 +202,11 @@ def late_writes_are_accepted(patch: pytest.MonkeyPatch) -> None:
 @mutation("Writes under a revoked delegation are refused although the file is unchanged", FILES, _DELEGATIONS)
 def late_writes_are_always_refused(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(delegations, "mark_revoked", lambda inode: setattr(inode, "delegated_to", 0))
+
+
+@mutation("A change discards the delayed writes of a slow mount that is in contact", FILES, _DELEGATIONS)
+def slow_holders_lose_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(delegations, "check_former_holder", lambda *_: None)
 
 
 @mutation("A mapped page whose write-back was left to the recall is committed like a new write", FILES, _DELEGATIONS)
