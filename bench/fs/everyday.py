@@ -1,7 +1,7 @@
 """Count the bytes and the Raft commands of everyday work on files: `python -m bench.fs.everyday [JOB ...]`.
 
 Each job uses two mounts of one file system on a playground, with an object store on a volume. Downloads are compared
-with what the program has read, and with what the kernel has requested, which includes the kernel's read-ahead. The counts
+with what the program has read, and with what the kernel has requested, which includes its own read-ahead. The counts
 depend little on other load, except that a slow job sends more batches of its journal. The exit status is 1 if a goal is
 missed.
 """
