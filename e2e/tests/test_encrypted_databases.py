@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 
-from curve_storage.crypto.keyring import SECRET_KEY
+from curve_storage.crypto import keyring
 from e2e.tests import test_databases as databases
 from testkit.docs.guides import Guides
 from testkit.installation.install import CLUSTER, HEALTHY_TIMEOUT, NAMESPACE, Installation, storage_class
+from testkit.installation.kubectl_plugin import Plugin
 from testkit.installation.workload import Workload
 from testkit.testcluster.cluster import KubeCluster
 
@@ -89,13 +90,13 @@ def test_no_commit_is_lost_through_a_key_rotation_and_the_loss_of_a_node(
         """Rotate the key and remove the old one, so that the volumes can move to other nodes only with the new one."""
         servers = {**mysql.servers(), **postgres.servers()}
         guides.follow("encrypt-data", "Rotate the key")
-        keys = json.loads(max(tmp_path.glob("keys-*.json")).read_text())
-        new = keys["active"]
-        rotated = dict.fromkeys(keys["keys"], "unused") | {new: "active"}
-        box.wait("old key unused", lambda: key_states(box) == rotated, 300, every=5)
-        keys["keys"] = {new: keys["keys"][new]}
-        patch = json.dumps({"stringData": {SECRET_KEY: json.dumps(keys)}})
-        box.kubectl("patch", "secret", SECRET, "-n", NAMESPACE, "--type=merge", "-p", patch)
+        keys = keyring.load(max(each for each in tmp_path.glob("keys-*.json") if "pruned" not in each.name))
+        new = keys.active
+        # The guide may have pruned keys of earlier runs already.
+        rotated = dict.fromkeys(keys.keys, "unused") | {new: "active"}
+        box.wait("old key unused", lambda: (now := key_states(box)).items() <= rotated.items() and new in now, 300, 5)
+        plugin = Plugin(box.paths.bin / "kubectl", box.kubeconfig, f"--curve-namespace={NAMESPACE}")
+        plugin.run("key", "prune", str(tmp_path / "pruned.json"))
         box.wait("old key removed", lambda: key_states(box) == {new: "active"}, 300, every=5)
         assert lives({**mysql.servers(), **postgres.servers()}) == lives(servers), "the rotation has stopped a pod"
 

@@ -21,6 +21,7 @@ from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kubectl import (
     bench,
     dashboard,
+    keys,
     options,
     preflight,
     probe_pod,
@@ -35,7 +36,7 @@ from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import Collector
 from curve_kubectl.migrate.command import migrate_claims
 from curve_kubectl.options import OutputOption
-from curve_storage.cli import diagnosis, exits, key_generation
+from curve_storage.cli import diagnosis, exits
 from curve_storage.cli.diagnosis import BundleOption, SecondsOption
 from curve_storage.cli.output import Format
 from curve_storage.diagnosis import bundle, render
@@ -243,10 +244,7 @@ app.command("restore")(restore.restore_claims)
 app.command("migrate")(migrate_claims)
 app.add_typer(replication.app, name="replication")
 app.add_typer(trash.app, name="trash")
-# An encrypted default file system needs its keyring before Curve is installed, when there is no pod to forward to.
-_key_app = typer.Typer(help="Create a keyring on this computer. The other `key` commands run in the pod.")
-_key_app.command()(key_generation.generate)
-app.add_typer(_key_app, name="key")
+app.add_typer(keys.app, name="key")
 
 
 def find_forwarded(invocation: options.Invocation) -> list[str] | None:
@@ -261,7 +259,7 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
     if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
         return invocation.arguments
     is_own = first in ("-h", "--help", "replication", "trash", *(command.name for command in app.registered_commands))
-    is_own = is_own or invocation.arguments[:2] == ["key", "generate"]
+    is_own = is_own or (first == "key" and rest[:1] != ["list"])
     return None if is_own and not invocation.node else invocation.arguments
 
 

@@ -36,8 +36,11 @@ def assess_claims(
     for name in sorted({*selected, *retained, *observed.copies, *observed.shared}):
         case = ClaimCase(_begin_entry(name, observed), last=earlier.get(name), standing=standing, observed=observed)
         entry = assess_bound(case, is_selected=name in selected) if case.entry.bound_to else assess_unbound(case)
-        if entry is not None:
-            found.append(entry)
+        if entry is None:
+            continue
+        if not entry.message and (copy := observed.copies.get(name)) and copy.key_problem:
+            entry = entry.model_copy(update={"message": copy.key_problem})
+        found.append(entry)
     return found
 
 

@@ -34,6 +34,8 @@ class VolumeCopy:
     persistent_volume: PersistentVolume | None = None
     had_claim: bool = False
     """Whether the volume, whose PVC is missing or unbound, has belonged to a PVC at this site."""
+    key_problem: str = ""
+    """Why the volume cannot be opened, if this site's keyring lacks its key."""
 
 
 @dataclass(frozen=True)

@@ -86,6 +86,7 @@ class Observer:
                 manifest=each.description or known_manifests.get(each.key, ""),
                 pool=each.pool,
                 encrypted=each.encrypted,
+                key_problem=each.problem if each.is_key_missing else "",
             )
             # The service may still list a volume that has just been deleted.
             with suppress(NotFound):

@@ -4,7 +4,7 @@
 options and the connections to the MDS and the volume host. `output` prints results as tables, JSON or YAML.
 `terminal` escapes all text that is printed.
 `lookup` resolves names and IDs in arguments. `backup_file` reads and writes metadata backups as files.
-`key_generation` is the command `key generate`, which the kubectl plugin has too.
+`key_generation` has the parts of the `key` commands that the kubectl plugin uses too.
 
 Commands raise `CurveError` for expected failures and leave the reporting to `main`. They import large libraries only
 when they run, so that the tool starts quickly.

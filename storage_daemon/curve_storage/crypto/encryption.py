@@ -19,7 +19,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import msgspec
@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
-from curve_storage.crypto.keyring import KEY_BYTES, MAX_NAME_LENGTH, Keyring
+from curve_storage.crypto.keyring import KEY_BYTES, MAX_NAME_LENGTH, Keyring, fingerprint_of
 from curve_storage.errors import Corruption, FailedPrecondition, NewerVersion
 
 VERSION: Final = 1
@@ -39,7 +39,9 @@ MAGIC: Final = b"CURVEENC"
 _HEADER: Final = struct.Struct(f"<8sI{MAX_NAME_LENGTH}s8s32s")
 _ZERO_NONCE: Final = bytes(12)
 """A fixed nonce is safe for envelopes, because each has its own key, which is derived from its random salt."""
-_ADD_KEY: Final = "Add that key to the keyring; on Kubernetes, that is the Secret in spec.encryption.secretName"
+_ADD_KEY: Final = (
+    "Add that key with `curve key merge`, from your copy or from the other site's keyring. Never replace the keyring"
+)
 
 
 class WrongKey(FailedPrecondition):
@@ -78,6 +80,10 @@ class Sealer:
         """The name of the master key that encrypts new backup data."""
         return self.keyring.active
 
+    def with_active_key(self, name: str) -> Sealer:
+        """Return a `Sealer` that encrypts with another key of the same keyring."""
+        return self if name == self.active_key else Sealer(replace(self.keyring, active=name))
+
     def seal(self, message: bytes, purpose: bytes) -> bytes:
         """Encrypt and authenticate a message, and return it with a header that names the master key (an envelope).
 
@@ -85,7 +91,7 @@ class Sealer:
         """
         master = self.keyring.keys[self.active_key]
         salt = secrets.token_bytes(32)
-        header = _HEADER.pack(MAGIC, VERSION, self.active_key.encode(), _fingerprint(master), salt)
+        header = _HEADER.pack(MAGIC, VERSION, self.active_key.encode(), fingerprint_of(master), salt)
         cipher = Cipher(_derive(master, salt, b"curve envelope"))
         envelope = header + cipher.seal(_ZERO_NONCE, message, header + purpose)
         return envelope + hashlib.sha256(envelope).digest()
@@ -107,10 +113,10 @@ class Sealer:
             raise NewerVersion(f"the data has format {version}, which is newer than this release", todo="Upgrade Curve")
         name = self._present_name(padded.rstrip(b"\0").decode(errors="replace"), fingerprint)
         master = self._find_key(name)
-        if fingerprint != _fingerprint(master):
+        if fingerprint != fingerprint_of(master):
             raise WrongKey(
                 f"the data is encrypted with a key named {name!r} that differs from the one in the keyring",
-                todo="Use the keyring of the cluster that wrote it",
+                todo=_ADD_KEY,
             )
         cipher = Cipher(_derive(master, salt, b"curve envelope"))
         return cipher.unseal(_ZERO_NONCE, body[_HEADER.size :], body[: _HEADER.size] + purpose), name
@@ -120,7 +126,7 @@ class Sealer:
 
         If no key has the fingerprint, this is the recorded name, under which the key is reported as missing or wrong.
         """
-        names = [name for name, key in self.keyring.keys.items() if _fingerprint(key) == fingerprint]
+        names = [name for name, key in self.keyring.keys.items() if fingerprint_of(key) == fingerprint]
         return names[0] if names and recorded_name not in names else recorded_name
 
     def _find_key(self, name: str) -> bytes:
@@ -156,7 +162,7 @@ class KeyWrapper:
     def __init__(self, keyring: Keyring | None) -> None:
         keys = keyring.keys if keyring else {}
         self.active = keyring.active if keyring else ""
-        self._fingerprints = {name: _fingerprint(key) for name, key in keys.items()}
+        self._fingerprints = {name: fingerprint_of(key) for name, key in keys.items()}
         # If a key has several names, the active one comes last and prevails.
         self._names = {self._fingerprints[name]: name for name in sorted(keys, key=self.active.__eq__)}
         self._wrapping_keys = {name: _derive(key, b"", b"curve key wrap") for name, key in keys.items()}
@@ -201,8 +207,3 @@ class KeyWrapper:
 
 def _derive(master: bytes, salt: bytes, use: bytes) -> bytes:
     return HKDF(SHA256(), KEY_BYTES, salt, use).derive(master)
-
-
-def _fingerprint(master: bytes) -> bytes:
-    """Return a public value that tells a wrong key from damaged data."""
-    return _derive(master, b"", b"curve key fingerprint")[:8]

@@ -1,14 +1,20 @@
 """The keyring, which holds the master keys of all encryption at rest. `curve_storage.crypto.encryption` uses them.
 
+A *fingerprint* is a public value that identifies a key. A new key is named by it, so that keys which two clusters have
+created never have the same name.
+
 It is unrelated to `wire.token.Keyring`, whose keys sign access tokens.
 """
 
 from __future__ import annotations
 
 import base64
+import hmac
 import json
 import re
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +39,8 @@ class _File(msgspec.Struct):
 class Keyring:
     """Master keys by name. New data is encrypted with the key `active`, and all keys decrypt.
 
+    `keys` is ordered from the oldest to the newest.
+
     Attributes:
         lost: The hexadecimal fingerprints of keys that the administrator cannot put back. Normally the MDS considers a
             keyring outdated if it lacks a key that is needed, and does not use its active key. These keys are exempt.
@@ -42,16 +50,64 @@ class Keyring:
     keys: dict[str, bytes] = field(repr=False)
     lost: tuple[str, ...] = ()
 
+    @cached_property
+    def fingerprints(self) -> dict[str, str]:
+        """The hexadecimal fingerprint of each key by its name: first the active key, then the others, newest first."""
+        return {name: fingerprint_of(self.keys[name]).hex() for name in (self.active, *reversed(self.keys))}
+
     def encode(self) -> str:
         keys = {name: base64.b64encode(key).decode() for name, key in self.keys.items()}
         return json.dumps({"active": self.active, "keys": keys} | ({"lost": self.lost} if self.lost else {}), indent=2)
 
 
-def with_new_key(keyring: Keyring | None, key: bytes) -> Keyring:
-    """Return a keyring in which `key` is active, and which keeps all keys of `keyring`."""
-    keys = keyring.keys if keyring else {}
-    number = max((int(name[1:]) for name in keys if re.fullmatch(r"k[0-9]+", name)), default=0) + 1
-    return Keyring(f"k{number}", keys | {f"k{number}": key}, keyring.lost if keyring else ())
+def fingerprint_of(key: bytes) -> bytes:
+    """Return the fingerprint of a key, which is the start of its HKDF-SHA256 (RFC 5869) without a salt."""
+    # The kubectl plugin needs this, and is installed without the package `cryptography`.
+    extracted = hmac.digest(bytes(32), key, "sha256")
+    return hmac.digest(extracted, b"curve key fingerprint\x01", "sha256")[:8]
+
+
+def with_new_key(keyring: Keyring | None, key: bytes, lost: Iterable[str] = ()) -> Keyring:
+    """Return a keyring in which `key` is active, and which keeps all keys of `keyring`. `lost` is added to its list."""
+    name = fingerprint_of(key).hex()
+    if keyring is None:
+        return Keyring(name, {name: key}, tuple(lost))
+    return Keyring(name, keyring.keys | {name: key}, tuple(dict.fromkeys((*keyring.lost, *lost))))
+
+
+def merge(own: Keyring, other: Keyring) -> Keyring:
+    """Return a keyring with the keys of both.
+
+    The active key of `other` takes over only if `other` is the result of rotating `own`. Merging an old copy in order
+    to get a key back therefore never makes that key active again.
+    """
+    present = set(own.fingerprints.values())
+    added = {
+        other.fingerprints[name] if name in own.keys else name: key
+        for name, key in other.keys.items()
+        if other.fingerprints[name] not in present
+    }
+    lost = tuple(each for each in own.lost if each not in other.fingerprints.values())
+    new_active = next((name for name, key in added.items() if key == other.keys[other.active]), None)
+    if new_active and own.keys[own.active] in other.keys.values():
+        return Keyring(new_active, own.keys | added, lost)
+    return Keyring(own.active, added | own.keys, lost)
+
+
+def without_keys(keyring: Keyring, names: Collection[str]) -> Keyring:
+    """Return a keyring without the named keys. The active key always stays."""
+    kept = {name: key for name, key in keyring.keys.items() if name == keyring.active or name not in names}
+    return Keyring(keyring.active, kept, keyring.lost)
+
+
+def find_shared_key(keyring: Keyring, others: Collection[Collection[str]]) -> str:
+    """Return the name of the key for data that other clusters must read, given the fingerprints that each of them has.
+
+    That is the active key if they all have it, or else the newest key that they all have. If there is none, it is the
+    active key after all, so that they report which key they need.
+    """
+    shared = (name for name, each in keyring.fingerprints.items() if all(each in other for other in others))
+    return next(shared, keyring.active)
 
 
 def parse(data: bytes, where: str) -> Keyring:

@@ -259,7 +259,7 @@ key_missing:
   summary: The keyring lacks the key of an encrypted volume or file system, which therefore cannot be mounted.
   explains: [attach_failed, mount_failed]
   detail: Its data is intact, and pods that have it mounted continue.
-  remedy: Add the key to the keyring again. `curve key list` shows which one is missing.
+  remedy: Add the key again with `curve key merge`. `curve key list` shows which one is missing.
   runbook: CurveKeyMissing
 quota_exceeded:
   effect: stuck

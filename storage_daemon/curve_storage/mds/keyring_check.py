@@ -13,7 +13,6 @@ listed it in `Keyring.lost`, which says that no copy of it is left.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 
 from curve_storage.crypto.encryption import KeyWrapper, WrappedKey
@@ -30,15 +29,16 @@ def find_problem(
     required = _describe_required_keys(tables, data_keys)
     present = {wrapper.fingerprint(name) for name in wrapper.names}
     if absent := required.keys() - present.union(keyring.lost):
+        options = " ".join(f"--lost {each}" for each in sorted(absent))
         return FailedPrecondition(
             f"the keyring lacks the key {min(required[each] for each in absent)}, so it is outdated or wrong",
-            todo="Add that key again, and do not restart the MDS until then. Only if no copy of the key is left, add "
-            f'"lost": {json.dumps(sorted({*absent, *keyring.lost}))} to the keyring',
+            todo="Add that key again with `curve key merge`, and do not restart the MDS until then. Only if no copy of "
+            f"the key is left, use `curve key rotate` with {options}",
         )
     if key_activations.activated_after(tables, wrapper.fingerprint(keyring.active), ignored=keyring.lost):
         return FailedPrecondition(
             f"the keyring is outdated: its active key {keyring.active!r} was replaced by a rotation",
-            todo="Make the newest key active again, or add a new one with `curve key generate NEW --from OLD`",
+            todo="Add a new active key with `curve key rotate`",
         )
     return None
 

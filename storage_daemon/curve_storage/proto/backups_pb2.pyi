@@ -833,11 +833,14 @@ class KeyUse(_message.Message):
     ACTIVE_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     METADATA_BACKUPS_FIELD_NUMBER: _builtins.int
+    REPLICATIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     active: _builtins.bool
     backups: _builtins.int
     metadata_backups: _builtins.int
     """Those that are encrypted with the key, or contain data keys that need it."""
+    replications: _builtins.int
+    """Those in which this site or the other one encrypts with the key."""
     def __init__(
         self,
         *,
@@ -845,10 +848,11 @@ class KeyUse(_message.Message):
         active: _builtins.bool = ...,
         backups: _builtins.int = ...,
         metadata_backups: _builtins.int = ...,
+        replications: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "backups", b"backups", "key", b"key", "metadata_backups", b"metadata_backups"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "backups", b"backups", "key", b"key", "metadata_backups", b"metadata_backups", "replications", b"replications"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from curve_storage.proto import mds_pb2 as curve__storage_dot_proto_dot_mds__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&curve_storage/proto/replications.proto\x12\x15\x63urve.replications.v1\x1a\x1d\x63urve_storage/proto/mds.proto\"W\n\nVolumeSpec\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x06volume\x18\x02 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x13\n\x0b\x64\x65scription\x18\x03 \x01(\t\"\xac\x01\n\x0bStandbySpec\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x11\n\tdirectory\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12>\n\x06labels\x18\x04 \x03(\x0b\x32..curve.replications.v1.StandbySpec.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xee\x01\n\x0c\x41pplyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\x04role\x18\x02 \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12\r\n\x05\x66orce\x18\x03 \x01(\t\x12\x18\n\x10interval_seconds\x18\x04 \x01(\r\x12\x32\n\x07volumes\x18\x05 \x03(\x0b\x32!.curve.replications.v1.VolumeSpec\x12\x13\n\x0b\x64\x65scription\x18\x06 \x01(\t\x12\x33\n\x07standby\x18\x07 \x01(\x0b\x32\".curve.replications.v1.StandbySpec\"\xa1\x02\n\x10ReplicatedVolume\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x11\n\tvolume_id\x18\x03 \x01(\x04\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x0c\n\x04pool\x18\x06 \x01(\t\x12\x11\n\tencrypted\x18\x07 \x01(\x08\x12K\n\nproperties\x18\x08 \x03(\x0b\x32\x37.curve.replications.v1.ReplicatedVolume.PropertiesEntry\x12\n\n\x02sn\x18\t \x01(\r\x12\x0f\n\x07problem\x18\x14 \x01(\t\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"Z\n\x05Point\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x10\n\x08taken_ms\x18\x02 \x01(\x04\x12\x15\n\rchanged_bytes\x18\x03 \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x04 \x01(\x04\"n\n\x10\x44ivergedSnapshot\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\x04\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\n\n\x02sn\x18\x04 \x01(\r\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\"\xf0\x04\n\x0bReplication\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\x04role\x18\x02 \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12\x31\n\x0c\x64\x65sired_role\x18\x03 \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12+\n\x05phase\x18\x04 \x01(\x0e\x32\x1c.curve.replications.v1.Phase\x12\x0f\n\x07message\x18\x05 \x01(\t\x12\x13\n\x0b\x66orce_token\x18\x06 \x01(\t\x12\x18\n\x10interval_seconds\x18\x07 \x01(\r\x12\x30\n\nlast_point\x18\x08 \x01(\x0b\x32\x1c.curve.replications.v1.Point\x12\x13\n\x0b\x61ge_seconds\x18\t \x01(\x01\x12\x38\n\x07volumes\x18\n \x03(\x0b\x32\'.curve.replications.v1.ReplicatedVolume\x12\x39\n\x08retained\x18\x0b \x03(\x0b\x32\'.curve.replications.v1.ReplicatedVolume\x12\x39\n\x08\x64iverged\x18\x0c \x03(\x0b\x32\'.curve.replications.v1.DivergedSnapshot\x12\x13\n\x0b\x64\x65scription\x18\r \x01(\t\x12\x17\n\x0fpeer_cluster_id\x18\x0e \x01(\t\x12.\n\tpeer_role\x18\x0f \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12\x33\n\x07standby\x18\x1e \x01(\x0b\x32\".curve.replications.v1.StandbySpec\"\x1e\n\x0eReplicationRef\x12\x0c\n\x04name\x18\x01 \x01(\t\"Q\n\x15ListReplicationsReply\x12\x38\n\x0creplications\x18\x01 \x03(\x0b\x32\".curve.replications.v1.Replication*@\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x10\n\x0cROLE_PRIMARY\x10\x01\x12\x10\n\x0cROLE_STANDBY\x10\x02*\xae\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x11\n\rPHASE_SEEDING\x10\x01\x12\x15\n\x11PHASE_REPLICATING\x10\x02\x12\x12\n\x0ePHASE_DEMOTING\x10\x03\x12\x13\n\x0fPHASE_PROMOTING\x10\x04\x12\x14\n\x10PHASE_SUPERSEDED\x10\x05\x12\x11\n\rPHASE_FAILING\x10\x06\x12\x12\n\x0ePHASE_DELETING\x10\x07\x32\xc3\x02\n\x0cReplications\x12P\n\x05\x41pply\x12#.curve.replications.v1.ApplyRequest\x1a\".curve.replications.v1.Replication\x12P\n\x03Get\x12%.curve.replications.v1.ReplicationRef\x1a\".curve.replications.v1.Replication\x12I\n\x04List\x12\x13.curve.mds.v1.Empty\x1a,.curve.replications.v1.ListReplicationsReply\x12\x44\n\x06\x44\x65lete\x12%.curve.replications.v1.ReplicationRef\x1a\x13.curve.mds.v1.Emptyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&curve_storage/proto/replications.proto\x12\x15\x63urve.replications.v1\x1a\x1d\x63urve_storage/proto/mds.proto\"W\n\nVolumeSpec\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\'\n\x06volume\x18\x02 \x01(\x0b\x32\x17.curve.mds.v1.VolumeRef\x12\x13\n\x0b\x64\x65scription\x18\x03 \x01(\t\"\xac\x01\n\x0bStandbySpec\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x11\n\tdirectory\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12>\n\x06labels\x18\x04 \x03(\x0b\x32..curve.replications.v1.StandbySpec.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xee\x01\n\x0c\x41pplyRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\x04role\x18\x02 \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12\r\n\x05\x66orce\x18\x03 \x01(\t\x12\x18\n\x10interval_seconds\x18\x04 \x01(\r\x12\x32\n\x07volumes\x18\x05 \x03(\x0b\x32!.curve.replications.v1.VolumeSpec\x12\x13\n\x0b\x64\x65scription\x18\x06 \x01(\t\x12\x33\n\x07standby\x18\x07 \x01(\x0b\x32\".curve.replications.v1.StandbySpec\"\xb9\x02\n\x10ReplicatedVolume\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x11\n\tvolume_id\x18\x03 \x01(\x04\x12\x0c\n\x04path\x18\x04 \x01(\t\x12\x0c\n\x04size\x18\x05 \x01(\x04\x12\x0c\n\x04pool\x18\x06 \x01(\t\x12\x11\n\tencrypted\x18\x07 \x01(\x08\x12K\n\nproperties\x18\x08 \x03(\x0b\x32\x37.curve.replications.v1.ReplicatedVolume.PropertiesEntry\x12\n\n\x02sn\x18\t \x01(\r\x12\x0f\n\x07problem\x18\x14 \x01(\t\x12\x16\n\x0eis_key_missing\x18\x15 \x01(\x08\x1a\x31\n\x0fPropertiesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"Z\n\x05Point\x12\x10\n\x08snapshot\x18\x01 \x01(\t\x12\x10\n\x08taken_ms\x18\x02 \x01(\x04\x12\x15\n\rchanged_bytes\x18\x03 \x01(\x04\x12\x16\n\x0euploaded_bytes\x18\x04 \x01(\x04\"n\n\x10\x44ivergedSnapshot\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x11\n\tvolume_id\x18\x02 \x01(\x04\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\n\n\x02sn\x18\x04 \x01(\r\x12\x0c\n\x04name\x18\x05 \x01(\t\x12\x12\n\ncreated_ms\x18\x06 \x01(\x04\"\xf0\x04\n\x0bReplication\x12\x0c\n\x04name\x18\x01 \x01(\t\x12)\n\x04role\x18\x02 \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12\x31\n\x0c\x64\x65sired_role\x18\x03 \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12+\n\x05phase\x18\x04 \x01(\x0e\x32\x1c.curve.replications.v1.Phase\x12\x0f\n\x07message\x18\x05 \x01(\t\x12\x13\n\x0b\x66orce_token\x18\x06 \x01(\t\x12\x18\n\x10interval_seconds\x18\x07 \x01(\r\x12\x30\n\nlast_point\x18\x08 \x01(\x0b\x32\x1c.curve.replications.v1.Point\x12\x13\n\x0b\x61ge_seconds\x18\t \x01(\x01\x12\x38\n\x07volumes\x18\n \x03(\x0b\x32\'.curve.replications.v1.ReplicatedVolume\x12\x39\n\x08retained\x18\x0b \x03(\x0b\x32\'.curve.replications.v1.ReplicatedVolume\x12\x39\n\x08\x64iverged\x18\x0c \x03(\x0b\x32\'.curve.replications.v1.DivergedSnapshot\x12\x13\n\x0b\x64\x65scription\x18\r \x01(\t\x12\x17\n\x0fpeer_cluster_id\x18\x0e \x01(\t\x12.\n\tpeer_role\x18\x0f \x01(\x0e\x32\x1b.curve.replications.v1.Role\x12\x33\n\x07standby\x18\x1e \x01(\x0b\x32\".curve.replications.v1.StandbySpec\"\x1e\n\x0eReplicationRef\x12\x0c\n\x04name\x18\x01 \x01(\t\"Q\n\x15ListReplicationsReply\x12\x38\n\x0creplications\x18\x01 \x03(\x0b\x32\".curve.replications.v1.Replication*@\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x10\n\x0cROLE_PRIMARY\x10\x01\x12\x10\n\x0cROLE_STANDBY\x10\x02*\xae\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x11\n\rPHASE_SEEDING\x10\x01\x12\x15\n\x11PHASE_REPLICATING\x10\x02\x12\x12\n\x0ePHASE_DEMOTING\x10\x03\x12\x13\n\x0fPHASE_PROMOTING\x10\x04\x12\x14\n\x10PHASE_SUPERSEDED\x10\x05\x12\x11\n\rPHASE_FAILING\x10\x06\x12\x12\n\x0ePHASE_DELETING\x10\x07\x32\xc3\x02\n\x0cReplications\x12P\n\x05\x41pply\x12#.curve.replications.v1.ApplyRequest\x1a\".curve.replications.v1.Replication\x12P\n\x03Get\x12%.curve.replications.v1.ReplicationRef\x1a\".curve.replications.v1.Replication\x12I\n\x04List\x12\x13.curve.mds.v1.Empty\x1a,.curve.replications.v1.ListReplicationsReply\x12\x44\n\x06\x44\x65lete\x12%.curve.replications.v1.ReplicationRef\x1a\x13.curve.mds.v1.Emptyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,10 +36,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STANDBYSPEC_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_REPLICATEDVOLUME_PROPERTIESENTRY']._loaded_options = None
   _globals['_REPLICATEDVOLUME_PROPERTIESENTRY']._serialized_options = b'8\001'
-  _globals['_ROLE']._serialized_start=1839
-  _globals['_ROLE']._serialized_end=1903
-  _globals['_PHASE']._serialized_start=1906
-  _globals['_PHASE']._serialized_end=2080
+  _globals['_ROLE']._serialized_start=1863
+  _globals['_ROLE']._serialized_end=1927
+  _globals['_PHASE']._serialized_start=1930
+  _globals['_PHASE']._serialized_end=2104
   _globals['_VOLUMESPEC']._serialized_start=96
   _globals['_VOLUMESPEC']._serialized_end=183
   _globals['_STANDBYSPEC']._serialized_start=186
@@ -49,19 +49,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_APPLYREQUEST']._serialized_start=361
   _globals['_APPLYREQUEST']._serialized_end=599
   _globals['_REPLICATEDVOLUME']._serialized_start=602
-  _globals['_REPLICATEDVOLUME']._serialized_end=891
-  _globals['_REPLICATEDVOLUME_PROPERTIESENTRY']._serialized_start=842
-  _globals['_REPLICATEDVOLUME_PROPERTIESENTRY']._serialized_end=891
-  _globals['_POINT']._serialized_start=893
-  _globals['_POINT']._serialized_end=983
-  _globals['_DIVERGEDSNAPSHOT']._serialized_start=985
-  _globals['_DIVERGEDSNAPSHOT']._serialized_end=1095
-  _globals['_REPLICATION']._serialized_start=1098
-  _globals['_REPLICATION']._serialized_end=1722
-  _globals['_REPLICATIONREF']._serialized_start=1724
-  _globals['_REPLICATIONREF']._serialized_end=1754
-  _globals['_LISTREPLICATIONSREPLY']._serialized_start=1756
-  _globals['_LISTREPLICATIONSREPLY']._serialized_end=1837
-  _globals['_REPLICATIONS']._serialized_start=2083
-  _globals['_REPLICATIONS']._serialized_end=2406
+  _globals['_REPLICATEDVOLUME']._serialized_end=915
+  _globals['_REPLICATEDVOLUME_PROPERTIESENTRY']._serialized_start=866
+  _globals['_REPLICATEDVOLUME_PROPERTIESENTRY']._serialized_end=915
+  _globals['_POINT']._serialized_start=917
+  _globals['_POINT']._serialized_end=1007
+  _globals['_DIVERGEDSNAPSHOT']._serialized_start=1009
+  _globals['_DIVERGEDSNAPSHOT']._serialized_end=1119
+  _globals['_REPLICATION']._serialized_start=1122
+  _globals['_REPLICATION']._serialized_end=1746
+  _globals['_REPLICATIONREF']._serialized_start=1748
+  _globals['_REPLICATIONREF']._serialized_end=1778
+  _globals['_LISTREPLICATIONSREPLY']._serialized_start=1780
+  _globals['_LISTREPLICATIONSREPLY']._serialized_end=1861
+  _globals['_REPLICATIONS']._serialized_start=2107
+  _globals['_REPLICATIONS']._serialized_end=2430
 # @@protoc_insertion_point(module_scope)

@@ -266,6 +266,7 @@ class ReplicatedVolume(_message.Message):
     PROPERTIES_FIELD_NUMBER: _builtins.int
     SN_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    IS_KEY_MISSING_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     description: _builtins.str
     """At a standby, `key` and `description` come from the backup store. Without a keyring, whoever can write to that
@@ -282,6 +283,8 @@ class ReplicatedVolume(_message.Message):
     """
     problem: _builtins.str
     """Why the points lack some or all of its data, although those of the other volumes go on. Usually empty."""
+    is_key_missing: _builtins.bool
+    """This site's keyring lacks its key, so it cannot be opened. `problem` names the key."""
     @_builtins.property
     def properties(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """As in curve.mds.v1.Volume."""
@@ -299,10 +302,11 @@ class ReplicatedVolume(_message.Message):
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         sn: _builtins.int = ...,
         problem: _builtins.str = ...,
+        is_key_missing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "encrypted", b"encrypted", "key", b"key", "path", b"path", "pool", b"pool", "problem", b"problem", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "encrypted", b"encrypted", "is_key_missing", b"is_key_missing", "key", b"key", "path", b"path", "pool", b"pool", "problem", b"problem", "properties", b"properties", "size", b"size", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -148,14 +148,16 @@ def test_load_survives_crashes_a_rotation_and_a_missing_key_and_no_key_leaks(
         for mount in (mounted.one, mounted.other):
             files.kill(files.data_process(mount))
             running.goes_on()
-        until(lambda: needed() == {"k2": "active"})
+        until(lambda: needed() == {new.active: "active"})
 
         set_keyring(files, old)
-        until(lambda: needed() == {"k2": "missing"})
-        assert "needs the key 'k2'" in files.curve("fs", "mount", "busy", tmp_path / "refused", status=5).stderr
+        until(lambda: needed() == {new.active: "missing"})
+        assert (
+            f"needs the key {new.active!r}" in files.curve("fs", "mount", "busy", tmp_path / "refused", status=5).stderr
+        )
         running.goes_on()
         files.kill(files.data_process(mounted.one))
-        until(lambda: "needs the key 'k2'" in files.mount_at(mounted.one).message)
+        until(lambda: f"needs the key {new.active!r}" in files.mount_at(mounted.one).message)
         set_keyring(files, new)
         running.goes_on()
 

@@ -73,6 +73,9 @@ COMMANDS = {
     "trash list": ["-n shop"],
     "trash restore": ["pvc/deleted -n shop"],
     "key generate": ["keys.json"],
+    "key rotate": ["rotated.json"],
+    "key merge": ["merged.json --add=keys.json"],
+    "key prune": ["pruned.json"],
 }
 """The arguments with which each command of the plugin is run."""
 OTHER_LINES = ["volume list", "--on-node=text volume list", "doctor --from=bundle.tar.gz"]

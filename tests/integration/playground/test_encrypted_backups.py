@@ -48,14 +48,16 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     content = await site.create("/secret-name", image(0, 1))
     await run("backup", "create", "/secret-name", "--name", "monday")
     await run("metadata", "backup")
-    await run("key", "generate", str(tmp_path / "new-keys.json"), "--from", str(keys))
+    old = keyring.load(keys).active
+    await run("key", "rotate", str(tmp_path / "new-keys.json"), "--from", str(keys))
     (tmp_path / "new-keys.json").replace(keys)
-    await until(lambda: service_uses("k2"))
+    new = keyring.load(keys).active
+    await until(lambda: service_uses(new))
     tuesday = json.loads((await run("backup", "create", "/secret-name", "--name", "tuesday", "-o", "json")).stdout)
     await run("metadata", "backup")
     found = await uses()
-    assert (tuesday["key"], tuesday["uploaded_bytes"]) == ("k2", 0)
-    assert found["k2"] == (True, 1, 1) and found["k1"][:2] == (False, 1) and found["k1"][2] >= 1
+    assert (tuesday["key"], tuesday["uploaded_bytes"]) == (new, 0)
+    assert found[new] == (True, 1, 1) and found[old][:2] == (False, 1) and found[old][2] >= 1
     stored = b"".join(file.read_bytes() for file in store.rglob("*") if file.is_file())
     assert not any(text in stored for text in (b"secret-name", content[0][:32], b"\x28\xb5\x2f\xfd\x60"))
     forged = {
@@ -72,11 +74,11 @@ async def test_rotation_and_a_new_cluster_with_the_wrong_and_the_right_keyring(
     index = format.decode_index(foreign.read_bytes(), foreign.name, Sealer(keyring.load(keys)))
     foreign.write_bytes(format.encode_index(index, FOREIGN_SEALER))
     both = json.loads(keys.read_text())["keys"]
-    keys.write_text(json.dumps({"active": "k2", "keys": {"k2": both["k2"]}}))
+    keys.write_text(keyring.without_keys(keyring.load(keys), [old]).encode())
     await playground.up(options, timeout=180)
     site = Site(playground, store)
     listing = (await run("backup", "list")).stdout
-    assert "the key 'k1', which is not in the keyring" in listing and "monday" not in listing
+    assert f"the key {old!r}, which is not in the keyring" in listing and "monday" not in listing
     for name, cause in (("changed", "checksum"), ("exchanged", "authentication"), ("foreign", "not in the keyring")):
         refused = await run("backup", "restore", forged[name], f"/{name}", check=False)
         assert refused.returncode and cause in refused.stderr, refused.stderr

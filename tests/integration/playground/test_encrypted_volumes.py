@@ -136,7 +136,7 @@ async def site(playground: Playground, curve: Any) -> AsyncIterator[Site]:
 @pytest.fixture(scope="module")
 def playground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     outside = tmp_path_factory.mktemp("secrets")
-    (keys := outside / "keys.json").write_text(keyring.with_new_key(None, os.urandom(32)).encode())
+    (keys := outside / "keys.json").write_text(keyring.Keyring("k1", {"k1": os.urandom(32)}).encode())
     found = Playground(tmp_path_factory.mktemp("pg"), print)
     try:
         asyncio.run(found.up(replace(OPTIONS, encryption_keys=keys, tls=TlsMode.ENCRYPT), timeout=180))
@@ -156,7 +156,7 @@ async def test_volume_survives_crashes_a_rotation_and_a_missing_key_and_nothing_
     await site.curve("snapshot", "create", "/csi/secret@s")
 
     first = keyring.load(site.keys)
-    both = keyring.with_new_key(first, os.urandom(32))
+    both = keyring.Keyring("k2", first.keys | {"k2": os.urandom(32)})
     second = keyring.Keyring("k2", {"k2": both.keys["k2"]})
     wrong = keyring.Keyring("k2", {"k2": os.urandom(32)})
     load = [

@@ -16,6 +16,7 @@ from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElec
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
@@ -64,12 +65,18 @@ class SiteStore(Store):
 class ServiceMachine(ClientMachine):
     """An instance of the snapshotclone service. If `is_stubborn`, it keeps working after it has been deposed."""
 
+    context: TermContext
+
     def __init__(self, world: World, name: str, store: SiteStore) -> None:
         super().__init__(world, name)
         self.manager: ReplicationManager | None = None
         self.is_stubborn = False
         self.sealer = Sealer(world.master_keys or KEYRING)
         self._store = store
+
+    def set_keyring(self, keyring: Keyring) -> None:
+        """Replace the keyring of the running service."""
+        self.sealer = self.context.repository.sealer = Sealer(keyring)
 
     async def work(self, cluster: Cluster) -> None:
         name = self.process.name
@@ -81,9 +88,8 @@ class ServiceMachine(ClientMachine):
             await election.campaign()
             table = TaskTable(etcd, FencedStore(etcd, election))
             repository = Repository(self._store, 60, self.sealer)
-            self.manager = ReplicationManager(
-                TermContext(config, cluster, table, repository, election.term), self._store
-            )
+            self.context = TermContext(config, cluster, table, repository, election.term)
+            self.manager = ReplicationManager(self.context, self._store)
             running = asyncio.create_task(self.manager.run())
             await election.wait_lost()
             table.close()

@@ -17,7 +17,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.consensus.host.raft_host import RaftHost
-from curve_storage.crypto.keyring import Keyring, with_new_key
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Corruption, CurveError, DiskFailed
 from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.mds.health import CopysetCounts
@@ -133,8 +133,10 @@ class World:
         self.scheduler.later(self.rng.uniform(0.1, 3.0), lambda: None if process.alive else process.start())
 
     def rotate_key(self) -> None:
-        """Add a new active key to the keyring, which is created if there is none."""
-        self.master_keys = with_new_key(self.master_keys, self.rng.randbytes(32))
+        """Add a new active key to the keyring, which is created if there is none. The keys are k1, k2 and so on."""
+        old = self.master_keys or Keyring("", {})
+        name = f"k{max((int(each[1:]) for each in old.keys if each[1:].isdigit()), default=0) + 1}"
+        self.master_keys = Keyring(name, old.keys | {name: self.rng.randbytes(32)}, old.lost)
         self.note("-", f"the active key is {self.master_keys.active}")
 
     def daemons(self) -> list[Process]:

@@ -90,6 +90,13 @@ def assess(
     return next(iter(assess_claims(resource().settings, observed, before, is_primary=role == "Primary")), None)
 
 
+@pytest.mark.parametrize("role", ["Standby", "Primary"])
+@pytest.mark.parametrize("handle", ["", REPLICA.csi_id], ids=["unbound", "bound"])
+def test_claim_whose_volume_lacks_its_key_says_so(role: str, handle: str) -> None:
+    assert assess(role, REPLICA, handle=handle).message == ""
+    assert assess(role, replace(REPLICA, key_problem="no key"), handle=handle).message == "no key"
+
+
 @pytest.mark.parametrize(
     "status",
     [

@@ -267,11 +267,11 @@ async def test_keyring_from_an_outdated_copy_is_refused_although_nothing_needs_t
 
 
 async def declare_lost(cluster: MiniCluster, active: str) -> None:
-    """Edit a keyring that has only the key `active` as the error message says."""
+    """Give up the keys that the error message names, in a keyring that has only the key `active`."""
     with pytest.raises(FailedPrecondition) as refusal:
         await create(cluster, "/refused")
-    (field,) = re.findall(r'"lost": \[.*?\]', str(refusal.value))
-    text = Keyring(active, {active: KEYS[active]}).encode().replace("{", "{" + field + ",", 1)
+    lost = tuple(re.findall(r"--lost (\w+)", str(refusal.value)))
+    text = Keyring(active, {active: KEYS[active]}, lost).encode()
     cluster.term.context.master_keys.update(keyring.parse(text.encode(), "keys.json"))
     await cluster.term.key_rotation.run_once()
 

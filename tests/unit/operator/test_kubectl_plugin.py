@@ -104,7 +104,7 @@ def test_keyring_is_generated_before_curve_is_installed(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "curve_kubectl.main", "key", "generate", "keys.json"]
     # Without a PATH, kubectl cannot run.
     subprocess.run(command, env=os.environ | {"PATH": ""}, cwd=tmp_path, check=True)
-    assert keyring.load(tmp_path / "keys.json").active == "k1"
+    assert len(keyring.load(tmp_path / "keys.json").keys) == 1
 
 
 def test_common_options_hide_no_option_of_a_command() -> None:

@@ -94,7 +94,8 @@ def test_stored_envelope_format_does_not_change(monkeypatch: pytest.MonkeyPatch)
 
 def test_keyring_keeps_old_keys_and_errors_quote_none() -> None:
     rotated = keyring.parse(keyring.with_new_key(KEYRING, b"2" * 32).encode().encode(), "file")
-    assert rotated == Keyring("k2", KEYRING.keys | {"k2": b"2" * 32}) and "2222" not in repr(rotated)
+    name = keyring.fingerprint_of(b"2" * 32).hex()
+    assert rotated == Keyring(name, KEYRING.keys | {name: b"2" * 32}) and "2222" not in repr(rotated)
     key = json.loads(KEYRING.encode())["keys"]["k1"]
     for active, keys in (("k2", {"k1": key}), ("k1", {"k1": key[:8]}), ("k1", {key: "k1"}), ("k1", key)):
         with pytest.raises(ConfigError) as raised:

@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from curve_storage.aio.pacing import ITEMS_PER_STEP
 from curve_storage.crypto import keyring
 from curve_storage.crypto.encryption import Sealer, WrongKey
-from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, Corruption, DeadlineExceeded, Unavailable
+from curve_storage.snapshotclone.state.site_keys import PeerKeys
 from curve_storage.snapshotclone.steps import packs as pack_writing
 from curve_storage.snapshotclone.steps import parent_check
 from curve_storage.snapshotclone.store import format, repository
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Index
+from curve_storage.snapshotclone.tasks.manager import Manager
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB, MiB
 from tests.support.loop_steps import count_per_step
 from tests.unit.snapshotclone.rig import KEYRING, Service, Volume
@@ -104,12 +105,30 @@ async def test_rotation_uploads_nothing_and_frees_the_old_key() -> None:
     old = await service.back_up(volume)
     service.repository.sealer = Sealer(rotated := keyring.with_new_key(KEYRING, b"2" * 32))
     new = await service.back_up(volume)
-    assert (old.key, new.key, new.uploaded_bytes) == ("k1", "k2", 0)
-    service.repository.sealer = Sealer(Keyring("k2", {"k2": rotated.keys["k2"]}))
+    assert (old.key, new.key, new.uploaded_bytes) == ("k1", rotated.active, 0)
+    service.repository.sealer = Sealer(keyring.without_keys(rotated, ["k1"]))
     assert await service.restores_to(new, volume.pieces())
     with pytest.raises(WrongKey, match=f"{old.id}.*'k1'"):
         await service.repository.read_header(old.id)
     assert not service.bucket.names("damaged")
+
+
+async def test_backup_uses_a_new_key_only_when_every_standby_site_has_it() -> None:
+    service = Service(sealer=Sealer(rotated := keyring.with_new_key(KEYRING, b"2" * 32)))
+    new, old = rotated.fingerprints.values()
+
+    async def back_up_and_count() -> tuple[str, dict[str, int]]:
+        service.restart()
+        backup = await service.back_up(Volume())
+        return backup.key, {each.key: each.replications for each in (await Manager(service.context).list_keys()).keys}
+
+    await service.context.site_keys.note("shop", PeerKeys((new, old), in_use=new))
+    await service.context.site_keys.note("wiki", PeerKeys((old,), in_use=old))
+    assert await back_up_and_count() == ("k1", {"k1": 1, new: 1})
+    await service.context.site_keys.note("wiki", PeerKeys((new, old), in_use=old))
+    assert await back_up_and_count() == (new, {"k1": 1, new: 2})
+    await service.context.site_keys.keep_only(["shop"])
+    assert await back_up_and_count() == (new, {"k1": 0, new: 1})
 
 
 async def test_forged_backup_does_not_poison_the_next_one() -> None:

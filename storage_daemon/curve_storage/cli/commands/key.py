@@ -1,4 +1,4 @@
-"""The `curve key` commands, which create the keyring for encryption at rest, and show which keys are needed.
+"""The `curve key` commands, which create and change the keyring for encryption at rest, and show which keys are needed.
 
 The STATE of a key is the first of these that applies:
 
@@ -13,16 +13,18 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 
 from curve_storage.cli import key_generation
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds
+from curve_storage.cli.key_generation import AddOption, FileArgument, LostOption
 from curve_storage.cli.output import Column, Format, message_to_dict, show_rows
 from curve_storage.cli.terminal import say
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.config import load_client_config
+from curve_storage.crypto import keyring
 from curve_storage.errors import DeadlineExceeded, NoBackupStore, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
@@ -32,7 +34,33 @@ app = typer.Typer(
 )
 app.command()(key_generation.generate)
 
-_COUNTS = ("volumes", "deleted_volumes", "snapshots", "filesystems", "backups", "metadata_backups")
+_COUNTS = ("volumes", "deleted_volumes", "snapshots", "filesystems", "backups", "metadata_backups", "replications")
+
+CurrentOption = Annotated[Path, typer.Option("--from", metavar="FILE", help="The cluster's current keyring.")]
+
+
+@app.command()
+def rotate(file: FileArgument, current: CurrentOption, lost: LostOption = None) -> None:
+    """Write a keyring with the current keys and a new active one."""
+    key_generation.save(file, key_generation.add_active_key(keyring.load(current), lost or ()))
+
+
+@app.command()
+def merge(file: FileArgument, current: CurrentOption, other: AddOption) -> None:
+    """Write a keyring with the current keys and those of another keyring, such as the other site's or an old copy.
+
+    The active key changes only if the other keyring is the result of rotating the current one.
+    """
+    key_generation.save(file, keyring.merge(keyring.load(current), keyring.load(other)))
+
+
+@app.command()
+def prune(file: FileArgument, current: CurrentOption, config: ConfigOption = None) -> None:
+    """Write a keyring without the keys that `curve key list` shows as unused."""
+    rows, doubts = asyncio.run(_collect(config))
+    unused = [row["key"] for row in rows if row["state"] == "unused"]
+    key_generation.save(file, keyring.without_keys(keyring.load(current), unused))
+    _warn(doubts)
 
 
 def _count_column(name: str) -> Column:
@@ -48,12 +76,16 @@ COLUMNS = (
 
 @app.command("list")
 def list_keys(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """List the encryption keys, with the number of volumes, snapshots, file systems and backups that need each.
+    """List the encryption keys, with the number of volumes, file systems, backups and replications that need each.
 
     Only a key whose state is `unused` can be removed from the keyring.
     """
     rows, doubts = asyncio.run(_collect(config))
     show_rows(rows, COLUMNS, output, empty="There are no keys and no backups.")
+    _warn(doubts)
+
+
+def _warn(doubts: list[str]) -> None:
     for doubt in doubts:
         say(f"warning: {doubt}", err=True)
 
@@ -88,6 +120,7 @@ async def _collect(config: Path | None) -> tuple[list[dict[str, Any]], list[str]
             "active": use.active or stored.active,
             "backups": stored.backups if backups else None,
             "metadata_backups": stored.metadata_backups if backups else None,
+            "replications": stored.replications if backups else None,
         }
         rows.append(row | {"state": _state(row, is_certain=not doubts)})
     return rows, doubts

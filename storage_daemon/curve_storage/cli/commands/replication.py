@@ -191,6 +191,10 @@ def promote(
     """Make this site the primary of a replication, once the other site is demoted and its last writes have arrived."""
     changed = call_service(config, lambda client: _change_role(client, name, pb.ROLE_PRIMARY, timeout, force=force))
     _show(changed, output)
+    if locked := [f"{each.key}: {each.problem}" for each in changed.volumes if each.is_key_missing]:
+        raise FailedPrecondition(
+            f"this site is the primary, but not all volumes can be used: {'; '.join(locked)}", where=name
+        )
 
 
 @app.command()

@@ -80,6 +80,7 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
         restore=_volume_restore(term, entry),
         encrypted=entry.data_key is not None,
         master_key=entry.data_key.master if entry.data_key else "",
+        is_key_missing=entry.data_key is not None and not context.master_keys.wrapper.find_master(entry.data_key),
         shared=[
             pb.SharedAttachment(
                 node=node,

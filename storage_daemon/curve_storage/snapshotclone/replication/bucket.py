@@ -8,7 +8,8 @@ A replication sends *recovery points*, which are snapshots of all its volumes at
 
 The store cannot fence a *deposed* instance of this service, which has lost its leadership, so its writes may still
 arrive. The *sealer* encrypts and authenticates objects. Its key is used only once the MDS has *accepted* it as the
-active one, because any other may have leaked or may be discarded.
+active one, because any other may have leaked or may be discarded. Until the peer has that key too, objects are
+encrypted with an earlier one. Each state therefore lists the fingerprints of its site's keys.
 
 `within` limits the time of a request to the store. UNREADABLE are the errors for an object that is corrupt, is too new
 or needs another key.
@@ -22,10 +23,12 @@ from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from curve_storage.aio.pacing import batches
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.crypto.encryption import Sealer
-from curve_storage.errors import AlreadyExists, Corruption, NotFound
+from curve_storage.errors import AlreadyExists, Corruption, NotFound, Unavailable
 from curve_storage.objectstore.api import DirectoryListingStore
 from curve_storage.snapshotclone.replication import format, metrics
 from curve_storage.snapshotclone.replication.format import Changes, State
@@ -104,18 +107,32 @@ class SharedStore:
             ) from error
         return value, len(stored)
 
-    async def write(self, path: str, value: State | Changes, timeout: float) -> int:
-        """Store an object, and return its size."""
+    async def write(self, replication: str, path: str, value: State | Changes, timeout: float) -> int:
+        """Store an object of a replication, encrypted with a key that its other site has, and return its size."""
         store = await self.open()
-        if self._accepted is None or self._accepted != self._context.repository.sealer:
-            self._accepted = await self._context.get_accepted_sealer()
-        stored = await asyncio.to_thread(format.seal, value, path, self._accepted)
+        sealer = await self._get_accepted_sealer()
+        sealer = sealer.with_active_key(await self._context.site_keys.choose_key(sealer.keyring, replication))
+        if isinstance(value, State):
+            keys = tuple(self._context.repository.sealer.keyring.fingerprints.values())[: format.MAX_MASTER_KEYS]
+            value = replace(value, keys=keys, key_in_use=sealer.keyring.fingerprints[sealer.active_key])
+        stored = await asyncio.to_thread(format.seal, value, path, sealer)
         try:
             await within(timeout, store.put(path, stored), store.where)
         except BaseException:
             self._abandoned_at = self._context.clock.monotonic()
             raise
         return len(stored)
+
+    async def _get_accepted_sealer(self) -> Sealer:
+        current = self._context.repository.sealer
+        if self._accepted is None or self._accepted != current:
+            try:
+                self._accepted = await self._context.get_accepted_sealer()
+            except Unavailable:
+                # This service may see a rotation a minute before the MDS does, which must not stop the replications.
+                if self._accepted is None or not self._accepted.keyring.keys.items() <= current.keyring.keys.items():
+                    raise
+        return self._accepted
 
     async def wait_for_late_writes(self) -> None:
         """Give a write that was abandoned, by this instance or by the previous one, time to reach the store."""
@@ -135,14 +152,14 @@ class Bucket:
     def __init__(self, store: SharedStore, name: str, cluster_id: str) -> None:
         self.store = store
         self.peer = ""
-        self._name = name
+        self.name = name
         self._own = cluster_id
         self._states = f"state-{name}"
         # The cached sizes of this site's uploaded objects, by name, or None if the store must be listed.
         self._stored: dict[str, int] | None = None
 
     def _data(self, cluster_id: str) -> str:
-        return f"data-{self._name}-{cluster_id}"
+        return f"data-{self.name}-{cluster_id}"
 
     async def read_peer(self) -> State | None:
         """Return the other site's state, or None if there is no other site.
@@ -186,7 +203,7 @@ class Bucket:
         return (await self.store.read(path, State, _STATE_TIMEOUT_SECONDS))[0]
 
     async def publish(self, state: State) -> None:
-        await self.store.write(f"{self._states}/{self._own}", state, _STATE_TIMEOUT_SECONDS)
+        await self.store.write(self.name, f"{self._states}/{self._own}", state, _STATE_TIMEOUT_SECONDS)
 
     async def read_changes(self, name: str) -> Changes:
         changes, size = await self.store.read(f"{self._data(self.peer)}/{name}", Changes, self.store.timeout)
@@ -196,7 +213,7 @@ class Bucket:
     async def write_changes(self, name: str, changes: Changes) -> int:
         """Upload one object with changed blocks of a volume for the other site, and return its stored size."""
         self.forget_listing()
-        size = await self.store.write(f"{self._data(self._own)}/{name}", changes, self.store.timeout)
+        size = await self.store.write(self.name, f"{self._data(self._own)}/{name}", changes, self.store.timeout)
         metrics.transferred.labels("sent").inc(size)
         return size
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Corruption, CurveError, NoSpace
 from curve_storage.snapshotclone.replication import format, offers
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.format import Damage, Offer, State
 from curve_storage.snapshotclone.replication.timing import Stopwatch
+from curve_storage.snapshotclone.state.site_keys import PeerKeys
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store.repository import UNREADABLE
 
@@ -47,6 +49,8 @@ class Exchange:
         self.uploaded: Offer | None = None
         self.damage: Damage | None = None
         self._published: State | None = None
+        # What `_list_keys` returned when the state was last written.
+        self._published_keys = self._list_keys()
         self._since_published = Stopwatch(context.clock)
         # This runs while the peer's state is older than one that was read before.
         self._since_outdated: Stopwatch | None = None
@@ -73,6 +77,8 @@ class Exchange:
                 raise Corruption("the backup target has an outdated state of the other site; waiting for a newer one")
         self._since_outdated = None
         self.peer = state
+        keys = PeerKeys(state.keys, state.key_in_use) if state and state.keys and state.key_in_use else None
+        await self._context.site_keys.note(self._bucket.name, keys)
 
     def check_read(self) -> None:
         """Raise `read_error`, if any. No point may be taken, sent or received on the basis of an earlier state."""
@@ -84,9 +90,15 @@ class Exchange:
     @property
     def published(self) -> State | None:
         """This site's state in the store, or None if that is unknown or it is time to write it again."""
+        if self._list_keys() != self._published_keys:
+            return None
         is_offer_pending = self.uploaded or (self.peer and self.peer.offer)
         lifetime = _REPEAT_SECONDS if is_offer_pending else _REPUBLISH_SECONDS
         return self._published if self._since_published.seconds < lifetime else None
+
+    def _list_keys(self) -> tuple[Keyring | None, tuple[str, ...]]:
+        """Return the keys of both sites, which decide how this site's state is encrypted, and which keys it lists."""
+        return self._context.keyring, self.peer.keys if self.peer else ()
 
     async def publish(self, state: State) -> None:
         """Delete the uploads that the peer no longer needs, and write this site's state to the store."""
@@ -99,6 +111,7 @@ class Exchange:
         await self._context.table.confirm_leadership()
         # If the write fails, it is unknown which state the store has.
         self._published = None
+        self._published_keys = self._list_keys()
         try:
             await self._bucket.publish(state)
         except NoSpace:

@@ -31,6 +31,7 @@ BATCH_BYTES: Final = 4 * MiB
 MAX_EXTENTS: Final = 8192
 MAX_OBJECT_BYTES: Final = BATCH_BYTES + MiB
 MAX_KEY_LENGTH: Final = 253
+MAX_MASTER_KEYS: Final = 1000
 MAX_PROBLEM_LENGTH: Final = 1000
 MAX_INTERVAL_SECONDS: Final = 7 * 86400
 
@@ -125,6 +126,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         peer: The cluster ID of the other site, once it is known.
         problem: Why the site is failing, for the other site's status.
         volume_problems: Why the points lack some or all of the data of single volumes, by their UIDs.
+        keys: The fingerprints of the master keys in its keyring, beginning with the active one.
+        key_in_use: The fingerprint of the key that encrypts this state. Both sites have it, if they share any.
     """
 
     id: Id
@@ -141,6 +144,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     interval_seconds: Annotated[int, Meta(gt=0, le=MAX_INTERVAL_SECONDS)] = 1
     problem: Problem = ""
     volume_problems: Annotated[dict[Id, Problem], Meta(max_length=MAX_VOLUMES)] = {}
+    keys: Annotated[tuple[Id, ...], Meta(max_length=MAX_MASTER_KEYS)] = ()
+    key_in_use: Id | None = None
 
     @property
     def head(self) -> PointId | None:

@@ -274,6 +274,7 @@ class ReplicationManager:
                 await self._stop(name)
         self._cluster_id = await self._context.get_cluster_id()
         loaded = await _read_records(self._context, restored_ms)
+        await self._context.site_keys.keep_only(loaded)
         # A request that was already under way may have started a runner since the loop above.
         await self._stop(*self._tasks)
         self._restored_ms = restored_ms

@@ -200,7 +200,9 @@ class Runner:
             peer=self.bucket.peer,
             interval_seconds=settings.interval_seconds,
             problem=problem[: format.MAX_PROBLEM_LENGTH],
-            volume_problems=site_facts.describe_lost_blocks(local) | self.absences.find_left_out(self._base),
+            volume_problems=site_facts.describe_lost_blocks(local)
+            | self.absences.find_left_out(self._base)
+            | site_facts.describe_missing_keys(local),
         )
 
     # ---- The loop
@@ -356,6 +358,7 @@ class Runner:
                 await membership.remove(local)
                 with suppress(NoBackupStore):
                     await self.bucket.clear()
+                await local.context.site_keys.note(local.name, None)
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
 

@@ -36,6 +36,17 @@ def describe_lost_blocks(local: LocalVolumes) -> dict[str, str]:
     }
 
 
+def describe_missing_keys(local: LocalVolumes) -> dict[str, str]:
+    """Return a message for each volume whose master key is not in this site's keyring, by its UID."""
+    site = local.record.settings.role
+    return {
+        uid: f"it cannot be opened at the {site}, whose keyring lacks the key {volume.master_key!r}. Its data is "
+        "intact. Add that key there with `curve key merge`"
+        for uid, member in local.record.active.items()
+        if (volume := local.volumes.get(member.volume_id)) and volume.is_key_missing
+    }
+
+
 def is_at_newest_point(local: LocalVolumes) -> bool:
     """Return whether all volumes are held and equal the newest complete point."""
     return bool(local.points) and local.find_marked_point() == max(local.points)

@@ -8,6 +8,7 @@ volumes at one instant.
 from __future__ import annotations
 
 from curve_storage.client.replications import describe_volume_problems
+from curve_storage.crypto.keyring import find_shared_key
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.phase import find_phase
 from curve_storage.snapshotclone.replication.records import Member
@@ -64,8 +65,21 @@ def describe(runner: Runner, *, with_descriptions: bool = True) -> pb.Replicatio
         problem = printable(problems.get(member.uid, ""))
         _add_volume(status, local, member, problem, with_description=with_descriptions)
         _add_diverged_snapshots(status, local, member)
-    status.message = status.message or describe_volume_problems(status)
+    status.message = status.message or describe_volume_problems(status) or _describe_unshared_key(runner)
     return status
+
+
+def _describe_unshared_key(runner: Runner) -> str:
+    """Return a message if a rotation at this site waits for the other site, or else an empty string."""
+    keyring = runner.local.context.keyring
+    if keyring is None or runner.peer is None or not runner.peer.keys:
+        return ""
+    if (shared := find_shared_key(keyring, [runner.peer.keys])) == keyring.active:
+        return ""
+    return (
+        f"the other site lacks the active key {keyring.active!r}, so replication and backups still use {shared!r}. "
+        "Add this site's keyring there with `curve key merge`"
+    )
 
 
 def _add_volume(
@@ -92,6 +106,7 @@ def _add_volume(
         properties=volume.properties,
         sn=_find_last_snapshot(local, volume.id),
         problem=problem,
+        is_key_missing=volume.is_key_missing,
     )
 
 

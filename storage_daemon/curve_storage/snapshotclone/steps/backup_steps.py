@@ -98,7 +98,7 @@ async def _repack(source: Source, run: TaskRun, index: Index, retired_packs: set
 
 async def _write_index(run: TaskRun, index: Index) -> None:
     # The sealer encrypts the index. This raises if the MDS does not accept its key, which may have leaked.
-    sealer = await run.context.get_accepted_sealer()
+    sealer = await run.context.get_shared_sealer()
     # Saving fails in a deposed instance, which therefore stops here in each attempt. Its late write would bring back a
     # backup that was deleted since.
     await run.save(has_index=True)

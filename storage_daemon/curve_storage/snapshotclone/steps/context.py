@@ -21,13 +21,15 @@ from weakref import WeakValueDictionary
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.crypto.encryption import KeyWrapper, Sealer
+from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import NoBackupStore, NotFound, Unavailable
 from curve_storage.model.snapshot_space import RESERVED_LABEL, TASK_LABEL
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.state.backup_records import BackupRecords
 from curve_storage.snapshotclone.state.restore_holds import Restore, RestoreHolds
+from curve_storage.snapshotclone.state.site_keys import SiteKeys
 from curve_storage.snapshotclone.state.tasks import TaskTable
 from curve_storage.snapshotclone.state.verifications import Verifications
 from curve_storage.snapshotclone.steps.peers import Peers
@@ -70,6 +72,7 @@ class TermContext:
         self.table = table
         self.term = term
         self.verifications = Verifications(table)
+        self.site_keys = SiteKeys(table)
         self.transfers = TransferSlots(config.parallel_chunks)
         self.peers = Peers(config, self.clock)
         # Backups that fail must not keep healthy ones from the MAX_UPLOADS slots. They get three slots of their own:
@@ -90,6 +93,11 @@ class TermContext:
         if self._repository is None:
             raise no_store_error()
         return self._repository
+
+    @property
+    def keyring(self) -> Keyring | None:
+        """The keyring as it was last read, or None if there is no backup target."""
+        return self._repository.sealer.keyring if self._repository else None
 
     @cached_property
     def holds(self) -> RestoreHolds:
@@ -128,7 +136,7 @@ class TermContext:
         sealer = self.repository.sealer
         name = sealer.active_key
         uses = await self.mds.admin.ListKeys(mds_pb2.Empty())
-        if uses.HasField("accepted_key") and uses.accepted_key != KeyWrapper(sealer.keyring).fingerprint(name):
+        if uses.HasField("accepted_key") and uses.accepted_key != sealer.keyring.fingerprints[name]:
             raise Unavailable(
                 f"cannot encrypt the backup: the MDS does not accept the service's active key {name!r}",
                 todo="After a rotation, wait a minute. Otherwise, correct the keyring as `curve status` says, and "
@@ -136,13 +144,21 @@ class TermContext:
             )
         return sealer
 
+    async def get_shared_sealer(self) -> Sealer:
+        """Return the `Sealer` for a backup of data, which a standby site restores. Raises as `get_accepted_sealer`.
+
+        After a rotation, it uses the previous key until the other sites of all replications have the new one.
+        """
+        sealer = await self.get_accepted_sealer()
+        return sealer.with_active_key(await self.site_keys.choose_key(sealer.keyring))
+
     async def write_checkpoint(self, index: Index) -> None:
         """Record in the backup target what a running backup has uploaded so far, so that a retry can continue.
 
         The record contains the keys of the backup's data, so this raises Unavailable if the MDS does not accept the
         active encryption key.
         """
-        await self.repository.write_checkpoint(index, await self.get_accepted_sealer())
+        await self.repository.write_checkpoint(index, await self.get_shared_sealer())
 
     async def is_orphaned(self, labels: Mapping[str, str]) -> bool:
         """Return whether a snapshot with these labels is a temporary one whose task no longer exists.

@@ -97,7 +97,7 @@ class Manager:
         return await self.describe()
 
     async def list_keys(self) -> pb.ListKeysReply:
-        """Count the backups of all clusters in the store by the key that they need."""
+        """Count the backups of all clusters in the store, and the replications, by the keys that they need."""
         sealer = self.context.repository.sealer
         listed = await self.catalog.list_backups()
         keys = {each.id: each.key for each in listed if each.state == pb.STATE_DONE}
@@ -111,8 +111,15 @@ class Manager:
         metadata = Counter(key for each in readable for key in {each.key, *each.master_keys})
         # A backup has no name if its description cannot be read.
         unreadable = sum(not each.name for each in listed) + len(manifests) - len(readable)
+        replications = await self.context.site_keys.count_uses(sealer.keyring)
         uses = [
-            pb.KeyUse(key=key, active=key == sealer.active_key, backups=backups[key], metadata_backups=metadata[key])
+            pb.KeyUse(
+                key=key,
+                active=key == sealer.active_key,
+                backups=backups[key],
+                metadata_backups=metadata[key],
+                replications=replications[key],
+            )
             for key in sorted({*backups, *metadata, *sealer.keyring.keys})
         ]
         return pb.ListKeysReply(keys=uses, unreadable=unreadable)
