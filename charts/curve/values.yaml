@@ -15,7 +15,8 @@ imagePullSecrets: []
 # Make `helm uninstall` fail, before it deletes anything, while the cluster has volumes or files, a PVC is bound, a
 # VolumeSnapshotContent remains or the operator manages another cluster. Also make the API server refuse to delete a
 # CurveCluster with volumes, its namespace or a replicated PVC, unless the deletion was confirmed, and to bind a PVC of a
-# standby site to other data. Also make `helm rollback` fail if it would change csi.dataDir.
+# standby site to other data, or to drop a key from the keyring. Also make `helm rollback` fail if it would change
+# csi.dataDir.
 deletionProtection:
   enabled: true
 

@@ -123,7 +123,7 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
 def test_policy_against_static_pods_cannot_be_turned_off(version: str) -> None:
     flags = (f"--kube-version={version}",)
     found = [item for item in render("operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
-    assert [item["apiVersion"] for item in found] == ["admissionregistration.k8s.io/v1"] * 6
+    assert [item["apiVersion"] for item in found] == ["admissionregistration.k8s.io/v1"] * 8
     without = render("operator", "deletionProtection.enabled=false", flags=flags)
     remaining = [item["metadata"]["name"] for item in without if "AdmissionPolicy" in item["kind"]]
     assert remaining == ["curve-static-pods.curve.curve"] * 2

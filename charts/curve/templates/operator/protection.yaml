@@ -1,3 +1,14 @@
+{{- /* A CEL expression for the keyring in a Secret as text, without white space and backslashes. It is empty if the
+       Secret has none. Takes the name of the variable with the Secret. The CEL of Kubernetes has no function that decodes
+       base64, so this converts each group of four digits to three characters. */}}
+{{- define "curve.keyringText" -}}
+{{ . }}.?data[?'keys.json'].orValue('').replace('=', 'A').findAll('.{4}')
+.map(group, group.split('').map(digit, variables.digits.indexOf(digit)))
+.map(d, [d[0] * 4 + d[1] / 16, d[1] % 16 * 16 + d[2] / 4, d[2] % 4 * 64 + d[3]]
+.map(code, code > 32 && code < 123 && code != 92 ? variables.characters.charAt(code - 33) : '').join())
+.join()
+{{- end }}
+
 {{- if .Values.operator.enabled }}
 {{- $served := include "curve.operator.namespaces" . | splitList "," | compact }}
 {{- if .Values.deletionProtection.enabled }}
@@ -84,5 +95,64 @@ spec:
       'CurveCluster ' + params.metadata.name + ' in this namespace has ' + string(variables.volumes) + ' volume(s) and '
       + string(variables.filesystems) + ' file system(s) in use. Delete them first, or lose them: kubectl annotate curvecluster '
       + params.metadata.name + ' -n ' + params.metadata.namespace + ' operator.curve.io/confirm-deletion=' + params.metadata.name
+  # Backups outlive their volumes, and the policy below cannot stop the deletion of a namespace.
+  - expression: has(oldObject.metadata.deletionTimestamp) || variables.confirmed || params.?status.?lastBackup.orValue('') == ''
+    message: the namespace has the keyring of a cluster's backups
+    messageExpression: >-
+      'CurveCluster ' + params.metadata.name + ' has backups, whose keyring would be deleted with this namespace. Check that'
+      + ' you have a copy of it, and confirm: kubectl annotate curvecluster ' + params.metadata.name + ' -n '
+      + params.metadata.namespace + ' operator.curve.io/confirm-deletion=' + params.metadata.name
+
+{{- include "curve.boundPolicy" (dict "root" . "part" "operator" "name" (printf "%s-curve-keyring" .Release.Namespace) "paramRef" $clusters) }}
+# In the namespace of a cluster, no change or deletion of a Secret may drop a master key, unless an annotation names that
+# key. `kubectl curve key prune` sets it for the keys that nothing needs. Secrets that no cluster names are covered too,
+# because spec.encryption may have been changed by mistake.
+spec:
+  # With Fail, such Secrets could not be changed while the CRD of this kind is missing, or if they are too large for the
+  # API server's limit on the cost of an expression. A keyring of 100 keys is within that limit.
+  failurePolicy: Ignore
+  paramKind: {apiVersion: operator.curve.io/v1, kind: CurveCluster}
+  matchConstraints:
+    {{- with $served }}
+    namespaceSelector:
+      matchExpressions:
+      - {key: kubernetes.io/metadata.name, operator: In, values: {{ toJson . }}}
+    {{- end }}
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE, DELETE], resources: [secrets]}
+  matchConditions:
+  - name: has-keyring
+    expression: oldObject.?data[?'keys.json'].hasValue()
+  variables:
+  - name: digits
+    expression: "'ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/'"
+  # The ASCII characters from 33 to 122.
+  - name: characters
+    expression: |-
+      r'''!"#$%&'()*+,-./0123456789:;<=>?@ABCDEFGHIJKLMNOPQRSTUVWXYZ[\]^_`abcdefghijklmnopqrstuvwxyz'''
+  - name: before
+    expression: >-
+      {{- include "curve.keyringText" "oldObject" | nindent 6 }}
+  - name: after
+    expression: >-
+      request.operation == 'DELETE' ? '' :
+      {{- include "curve.keyringText" "object" | nindent 6 }}
+  - name: removable
+    expression: >-
+      (request.operation == 'DELETE' ? [oldObject] : [oldObject, object])
+      .map(each, each.metadata.?annotations[?'operator.curve.io/removable-keys'].orValue('')).join(',').split(',')
+  # An entry "NAME":"KEY" has the name at index 1 and the key at index 3. A key that is only renamed is not dropped.
+  - name: dropped
+    expression: >-
+      variables.before.findAll('"[A-Za-z0-9._-]{1,32}":"[A-Za-z0-9+/]{43}="').map(entry, entry.split('"'))
+      .filter(parts, !variables.after.contains(parts[3])).map(parts, parts[1])
+  validations:
+  - expression: has(namespaceObject.metadata.deletionTimestamp) || variables.dropped.all(name, name in variables.removable)
+    message: this would drop a key from the keyring
+    messageExpression: >-
+      'this would drop the key(s) ' + variables.dropped.join(', ') + ' from the keyring, which volumes, backups or a standby'
+      + ' site may need. Change it with `kubectl curve key rotate`, `merge` or `prune`. To drop them anyway: kubectl annotate'
+      + ' --overwrite secret ' + oldObject.metadata.name + ' -n ' + oldObject.metadata.namespace
+      + ' operator.curve.io/removable-keys=' + variables.dropped.join(',')
 {{- end }}
 {{- end }}
