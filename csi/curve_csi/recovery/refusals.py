@@ -1,7 +1,8 @@
 """Help the pods that cannot use a shared PVC, or a database in it, because the mount of another node has it.
 
 Only one mount at a time can write to a ReadWriteOnce PVC, or use a database of SQLite in WAL mode or of LMDB. Neither
-expires. A mount that is refused reports that to the MDS, and this module reacts in two ways:
+expires, and nor do the locks on any other SQLite database. A mount that is refused reports that to the MDS, and this
+module reacts in two ways:
 
 - It records events for a refused database, because the program's lock error names neither the file nor the other node.
   The kubelet records the event for a refused PVC.
@@ -182,13 +183,18 @@ def _seconds_not_ready(node: Node, now: float) -> float:
 
 
 def _describe_database(refusal: pb.Refusal, path: str) -> str:
-    cause = f"Node {refusal.node} cannot open the database with the file {path}"
-    if refusal.holder_node:
-        cause += f", because node {refusal.holder_node} has it open"
-    else:
-        cause += f", because the mount {refusal.holder_id:016x} has it open"
+    """Return the message of the event about a refused database. `path` is that of its file within the PVC."""
+    mount_id = f"{refusal.holder_id:016x}"
+    holder = f"node {refusal.holder_node}" if refusal.holder_node else f"the mount {mount_id}"
+    cause = f"Node {refusal.node} cannot open the database with the file {path}, because {holder} has it open"
+    if refusal.holder_expired:
+        return (
+            f"{cause} and does not respond. It keeps its locks until it returns or is fenced. If that node has failed, "
+            "delete its pods with this PVC with --force, and Curve fences it. To fence its mount now, which discards "
+            "the unsynced writes of all its pods, run "
+            f"`kubectl curve fs release {shell_word(refusal.filesystem)} {shell_word(mount_id)}`"
+        )
     return (
         f"{cause}. SQLite in WAL mode and LMDB work on only one node at a time. Run their pods on one node, and update "
-        "them with the strategy Recreate. If the other node has failed, delete its pod with --force, or run "
-        f"`kubectl curve fs release {shell_word(refusal.filesystem)} {shell_word(f'{refusal.holder_id:016x}')}`"
+        "them with the strategy Recreate"
     )

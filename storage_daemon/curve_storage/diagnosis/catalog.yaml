@@ -176,7 +176,7 @@ database_in_use:
   summary: A pod cannot open an SQLite or LMDB database, because another node has it open.
   headline: ["A database in PVC {} is open on another node."]
   scope: claim
-  remedy: Run the database's pods on one node, and give their Deployment the strategy Recreate.
+  remedy: If that node does not respond, repair or fence it. Otherwise run the database's pods on one node, with the strategy Recreate.
   runbook: reference/posix-compatibility.md#sqlite-and-lmdb
 
 volume_fenced: &failing

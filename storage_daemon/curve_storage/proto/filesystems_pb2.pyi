@@ -663,6 +663,7 @@ class Refusal(_message.Message):
     HOLDER_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    HOLDER_EXPIRED_FIELD_NUMBER: _builtins.int
     FILESYSTEM_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     HOLDER_NODE_FIELD_NUMBER: _builtins.int
@@ -672,6 +673,8 @@ class Refusal(_message.Message):
     path: _builtins.str
     """The locked file or the directory, from the root of the file system."""
     kind: Global___RefusalKind.ValueType
+    holder_expired: _builtins.bool
+    """Whether that mount has stopped renewing its session. Set only for a database."""
     filesystem: _builtins.str
     """The MDS sets this and the following fields."""
     node: _builtins.str
@@ -684,13 +687,14 @@ class Refusal(_message.Message):
         holder_id: _builtins.int = ...,
         path: _builtins.str = ...,
         kind: Global___RefusalKind.ValueType = ...,
+        holder_expired: _builtins.bool = ...,
         filesystem: _builtins.str = ...,
         node: _builtins.str = ...,
         holder_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "holder_id", b"holder_id", "holder_node", b"holder_node", "kind", b"kind", "mount_id", b"mount_id", "node", b"node", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "holder_expired", b"holder_expired", "holder_id", b"holder_id", "holder_node", b"holder_node", "kind", b"kind", "mount_id", b"mount_id", "node", b"node", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

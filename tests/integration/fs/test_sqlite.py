@@ -211,9 +211,10 @@ def wal_pod(path: Path, locking_mode: str = "normal") -> Iterator[WalPod]:
             process.kill()
 
 
-def reported_paths(space: Claim) -> list[str]:
+def reported_paths(space: Claim, *, holder_expired: bool = False) -> list[str]:
     reply = space.files.on_cluster(lambda cluster: cluster.mds.filesystems.ListRefusals(pb.Empty()))
-    return [each.path for each in reply.refusals if each.node and each.holder_node]
+    reports = [each for each in reply.refusals if each.node and each.holder_node]
+    return [each.path for each in reports if each.holder_expired == holder_expired]
 
 
 def test_wal_database_is_refused_to_a_second_mount_and_reported(space: Claim) -> None:
@@ -286,7 +287,8 @@ def test_frozen_mount_keeps_a_database_from_a_pod_with_exclusive_locking_mode(sp
         for pid in frozen:
             os.kill(pid, signal.SIGSTOP)
         try:
-            until(lambda: new.insert("new") == "committed" or f"/claim/{here.name}" in reported_paths(space))
+            path = f"/claim/{here.name}"
+            until(lambda: new.insert("new") == "committed" or path in reported_paths(space, holder_expired=True))
         finally:
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)

@@ -94,7 +94,16 @@ async def test_event_on_the_claim_and_the_waiting_pod_names_the_file_and_both_no
     assert world.reasons == {(name, "CurveDatabaseInUse") for name in ("app", "whole-file-system", "waiting")}
     message = world.messages["waiting", "CurveDatabaseInUse"]
     assert message.startswith("Node n2 cannot open the database with the file data/app.db-shm, because node n1 has it")
-    assert "curve fs release shared 0000000000000007" in message
+    assert "strategy Recreate" in message and "release" not in message, "a working node must not be fenced"
+
+
+@pytest.mark.parametrize("file", ["app.db", "app.db-shm"])
+async def test_event_about_an_unresponsive_node_does_not_blame_the_journal_mode(world: World, file: str) -> None:
+    await world.reconcile(pb.Refusal(kind=DATABASE.kind, path=f"/pvc-1/{file}", holder_expired=True, **BETWEEN_NODES))
+    message = world.messages["waiting", "CurveDatabaseInUse"]
+    assert f"the file {file}, because node n1 has it open and does not respond" in message
+    assert "discards the unsynced writes" in message and "curve fs release shared 0000000000000007" in message
+    assert "WAL" not in message and "Recreate" not in message
 
 
 @pytest.mark.parametrize("refusal", [DATABASE, VOLUME], ids=["database", "volume"])

@@ -93,13 +93,13 @@ async def test_refused_database_is_listed_with_both_nodes_for_a_minute(cluster: 
     for mount in (MOUNT, pb.Mount(id=78, node="node2", path="/mnt")):
         await cluster.term.mounts.open("a", mount, again=False)
     refused = cluster.term.refusals
-    report = pb.Refusal(mount_id=77, holder_id=78, path="/pvc/\x1b.db-shm", holder_node="forged")
+    report = pb.Refusal(mount_id=77, holder_id=78, path="/pvc/\x1b.db-shm", holder_node="forged", holder_expired=True)
     with pytest.raises(PermissionDenied):
         refused.report(report, caller="node2")
     refused.report(report, caller="node1")
     (listed,) = refused.current()
     assert (listed.filesystem, listed.node, listed.holder_node) == ("a", "node1", "node2")
-    assert listed.path == "/pvc/\\x1b.db-shm"
+    assert listed.path == "/pvc/\\x1b.db-shm" and listed.holder_expired
     await cluster.beats(int(REPORT_TTL) - 1)
     refused.report(report, caller="node1")
     await cluster.beats(int(REPORT_TTL) - 1)

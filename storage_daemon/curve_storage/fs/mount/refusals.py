@@ -77,17 +77,21 @@ class RefusalReporter:
             )
 
     async def _describe_database(self, ino: int) -> pb.Refusal | None:
-        holder = (await self._metadata.query(ino, ListLocks(ino))).database_holder
+        reply = await self._metadata.query(ino, ListLocks(ino))
+        holder = reply.database_holder
         # The other mount has closed the database since, so the program's next attempt succeeds.
         if holder in (0, self._metadata.session):
             return None
         path = (await self._find_file_path(ino)).decode(errors="replace")
         _log.warning(
-            "refused to open an SQLite or LMDB database, because another mount has it open; use it on one node only",
+            "refused to open an SQLite or LMDB database, because another mount has it open",
             file=path,
             other_mount=f"{holder:016x}",
+            other_mount_responds=not reply.holder_expired,
         )
-        return pb.Refusal(kind=pb.REFUSAL_KIND_DATABASE, holder_id=holder, path=path)
+        return pb.Refusal(
+            kind=pb.REFUSAL_KIND_DATABASE, holder_id=holder, holder_expired=reply.holder_expired, path=path
+        )
 
     async def _describe_exclusive_access(self, ino: int) -> pb.Refusal | None:
         holder = (await self._metadata.query(ino, GetExclusiveHolder(ino))).holder

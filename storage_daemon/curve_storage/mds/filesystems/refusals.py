@@ -56,6 +56,7 @@ class Refusals:
             kind=request.kind,
             mount_id=mount.id,
             holder_id=request.holder_id,
+            holder_expired=request.holder_expired,
             path=printable(request.path)[:_MAX_PATH_LENGTH],
             filesystem=tables.filesystems[mount.filesystem].name,
             node=mount.node,
@@ -75,6 +76,7 @@ class Refusals:
                 file=report.path,
                 node=report.node,
                 other_node=report.holder_node,
+                other_node_responds=not report.holder_expired,
             )
 
     def current(self) -> list[pb.Refusal]:

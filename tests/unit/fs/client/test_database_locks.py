@@ -16,6 +16,7 @@ from curve_storage.fs.protocol.requests.attributes import SetAttributes
 from curve_storage.fs.protocol.requests.base import RequestHeader
 from curve_storage.fs.protocol.requests.directories import CreateInode, Rename
 from curve_storage.fs.protocol.requests.leases import LEASE_TTL
+from curve_storage.fs.protocol.requests.locks import ListLocks
 from curve_storage.fs.protocol.requests.sessions import SESSION_TTL, EvictSession
 from curve_storage.fuse import abi
 from tests.unit.fs.client.test_write_delegations import stored
@@ -151,6 +152,21 @@ async def test_silent_mount_keeps_a_database_until_it_is_fenced(
     assert await other.open_database(128)
     for each in (silent, other):
         each.mount.files.stop()
+
+
+async def test_list_of_locks_says_whether_the_holder_of_a_database_has_expired(world: Any) -> None:
+    ino = await create_file(world, b"app.db-shm")
+    metadata = world.mount(2).files.metadata
+
+    async def find_holder() -> tuple[int, bool]:
+        reply = await metadata.query(ino, ListLocks(ino))
+        return reply.database_holder, reply.holder_expired
+
+    assert await find_holder() == (0, False)
+    assert await Process(world, world.mount(1), ino).open_database(128)
+    assert await find_holder() == (1, False)
+    world.wait(int(3 * SESSION_TTL))
+    assert await find_holder() == (1, True)
 
 
 async def test_lmdb_cannot_skip_its_recovery_if_the_holder_fails_between_its_two_requests(world: Any) -> None:

@@ -212,9 +212,11 @@ def _check_no_waiter_is_first(partition: Partition, request: SetLock, locks: Loc
 def list_locks(partition: Partition, ino: int) -> ListLocksReply:
     """Return the locks of a file that are in force."""
     locks = _load(partition, ino)
+    holder = _find_database_holder(partition, ino, locks)
     return ListLocksReply(
         locks=_in_force(partition, ino, locks.held),
-        database_holder=_find_database_holder(partition, ino, locks),
+        database_holder=holder,
+        holder_expired=holder != 0 and not sessions.is_alive(partition, holder),
     )
 
 

@@ -63,10 +63,16 @@ class LockReply(Reply):
 
 
 class ListLocksReply(Reply):
-    """The locks on a file that are in force, and the session for which others get DATABASE_IN_USE, or 0."""
+    """The locks on a file that are in force.
+
+    Attributes:
+        database_holder: The session because of which others get DATABASE_IN_USE, or 0.
+        holder_expired: Whether that session has expired, and so keeps the database until it returns or is fenced.
+    """
 
     locks: list[FileLock] = []
     database_holder: int = 0
+    holder_expired: bool = False
 
 
 class TakeLocksReply(Reply):
