@@ -44,6 +44,7 @@ class Pod:
         stay_reason: Why it must not be moved off a lost node, or '' if it may be moved.
         job: Whether a Job owns it. The Job must then be told why the pod was deleted.
         claims: The names of its PVCs.
+        writable_claims: Those of them that the kubelet mounts for writing.
     """
 
     namespace: str
@@ -57,6 +58,7 @@ class Pod:
     stay_reason: str = ""
     job: bool = False
     claims: frozenset[str] = frozenset()
+    writable_claims: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -128,6 +130,7 @@ def summarize_pod(
         stay_reason=_find_stay_reason(pod, owner, foreign, pools),
         job=owner == "Job",
         claims=frozenset(pod.claim_names),
+        writable_claims=frozenset(pod.claim_name_of(each) for each in pod.spec.volumes if each.has_writable_claim),
     )
 
 

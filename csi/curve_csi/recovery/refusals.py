@@ -57,8 +57,11 @@ class _SharedClaim(NamedTuple):
             return refusal.path == self.path
         return refusal.path.startswith(f"{self.path}/")
 
-    def is_used_by(self, pod: Pod) -> bool:
-        return pod.namespace == self.reference.namespace and self.reference.name in pod.claims
+    def may_conflict(self, pod: Pod, refusal: pb.Refusal) -> bool:
+        """Return whether a pod uses the PVC in such a way that it may have, or need, what was refused."""
+        # A read-only pod needs no exclusive access, but it can hold the locks of a database.
+        names = pod.writable_claims if refusal.kind == pb.REFUSAL_KIND_EXCLUSIVE_ACCESS else pod.claims
+        return pod.namespace == self.reference.namespace and self.reference.name in names
 
 
 class RefusalRecovery:
@@ -98,20 +101,21 @@ class RefusalRecovery:
         pods_by_node: dict[str, list[Pod]] = {}
         released: set[int] = set()
 
-        async def find_pods(node: str, claim: _SharedClaim) -> list[Pod]:
+        async def find_pods(node: str, claim: _SharedClaim, refusal: pb.Refusal) -> list[Pod]:
             if node not in pods_by_node:
                 pods_by_node[node] = await self._objects.pods_on(node, reply.cluster_id)
-            return [pod for pod in pods_by_node[node] if claim.is_used_by(pod)]
+            return [pod for pod in pods_by_node[node] if claim.may_conflict(pod, refusal)]
 
         async def handle(refusal: pb.Refusal, affected: Sequence[_SharedClaim]) -> None:
             if refusal.kind == pb.REFUSAL_KIND_DATABASE:
                 for claim in affected:
                     message = _describe_database(refusal, refusal.path.removeprefix(f"{claim.path}/"))
-                    subjects: list[ObjectReference | Pod] = [claim.reference, *await find_pods(refusal.node, claim)]
+                    waiting = await find_pods(refusal.node, claim, refusal)
+                    subjects: list[ObjectReference | Pod] = [claim.reference, *waiting]
                     for subject in subjects:
                         await self._objects.record_event(subject, "CurveDatabaseInUse", message)
             failure = await self._find_holder_failure(refusal, inventory)
-            if failure and not any([await find_pods(refusal.holder_node, claim) for claim in affected]):
+            if failure and not any([await find_pods(refusal.holder_node, claim, refusal) for claim in affected]):
                 released.add(refusal.holder_id)
                 await self._fence_holder(refusal, affected, failure)
 
@@ -166,7 +170,7 @@ class RefusalRecovery:
         await self._release(refusal.filesystem, refusal.holder_id)
         message = (
             f"Fenced the mount of file system {refusal.filesystem} on node {refusal.holder_node}, because node "
-            f"{refusal.node} was waiting for a PVC that no pod uses there, and node {refusal.holder_node} {failure}"
+            f"{refusal.node} was waiting for a PVC that no pod holds there, and node {refusal.holder_node} {failure}"
         )
         subjects: list[str | ObjectReference] = [refusal.holder_node, *(claim.reference for claim in claims)]
         for subject in subjects:

@@ -70,6 +70,11 @@ class PodVolume(Record, frozen=True):
         return self.persistent_volume_claim is not None or self.ephemeral is not None
 
     @property
+    def has_writable_claim(self) -> bool:
+        """Whether the volume has a PVC, and the pod does not ask the kubelet to mount that read-only."""
+        return self.has_claim and not (self.persistent_volume_claim and self.persistent_volume_claim.read_only)
+
+    @property
     def secret_names(self) -> list[str]:
         """The names of the Secrets whose contents the volume has."""
         if self.secret is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -48,8 +49,12 @@ class World(FakeCluster):
         # This pod keeps the mount when the node is lost, because it has no owner.
         self.add_pod("staying", "n1", "similar-name")
 
-    def add_pod(self, name: str, node: str, claim: str) -> None:
-        volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]
+    def add_pod(self, name: str, node: str, claim: str, read_only: Sequence[bool] = (False,)) -> None:
+        """Add a pod that has one volume with the PVC `claim` for each item of `read_only`."""
+        volumes = [
+            {"name": f"data-{number}", "persistentVolumeClaim": {"claimName": claim, "readOnly": each}}
+            for number, each in enumerate(read_only)
+        ]
         self.put(PODS, name, spec={"nodeName": node, "volumes": volumes}, status={"phase": "Running"})
 
     def fail_node(self, *, not_ready_for: float, silent_for: int) -> None:
@@ -162,6 +167,25 @@ async def test_mount_is_kept_for_a_pod_that_may_be_the_holder(
 ) -> None:
     world.fail_node(not_ready_for=3600, silent_for=3600)
     world.add_pod("holder", "n1", claim)
+    await world.reconcile(refusal)
+    assert bool(world.released) == is_fenced
+
+
+@pytest.mark.parametrize(
+    ("refusal", "read_only", "is_fenced"),
+    [
+        (VOLUME, [True], True),
+        (VOLUME, [True, False], False),
+        # A reader holds the locks of a database too.
+        (DATABASE, [True], False),
+    ],
+)
+async def test_read_only_pod_on_a_failed_node_does_not_keep_the_exclusive_access(
+    world: World, refusal: pb.Refusal, read_only: list[bool], is_fenced: bool
+) -> None:
+    """For example, a DaemonSet that collects logs tolerates every taint, so its pod never leaves the node."""
+    world.fail_node(not_ready_for=3600, silent_for=3600)
+    world.add_pod("reader", "n1", "app", read_only)
     await world.reconcile(refusal)
     assert bool(world.released) == is_fenced
 
