@@ -152,6 +152,7 @@ def _in_use_error(volume: VolumeId, holder: ExclusiveHolder, this_node: str) -> 
     else:
         todo = (
             "Wait until its pods on that node have ended. "
-            "If a rolling update keeps such a pod, give the Deployment the strategy Recreate"
+            "If a rolling update keeps such a pod, give the Deployment the strategy Recreate. "
+            "If none is left, look there for a process that still has a file of this file system open"
         )
     return FailedPrecondition(cause, where=str(volume), todo=todo)

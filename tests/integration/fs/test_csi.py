@@ -613,6 +613,21 @@ def test_fenced_node_loses_the_volume_and_cannot_write(driver: Driver, second: D
     driver.nothing_is_mounted()
 
 
+def test_refusal_names_open_files_as_a_cause_when_the_other_node_has_no_pod(driver: Driver, second: Driver) -> None:
+    """A file that a log collector has open keeps the node's mount alive, even if it is in another volume."""
+    volume = driver.create("drained")
+    old = driver.publish(volume, "old", ONE_NODE)
+    with driver.published(driver.create("logs")) as logs:
+        (logs / "app.log").touch()
+        collector = (logs / "app.log").open("rb")
+    with collector:
+        driver.unpublish(volume, old)
+        with refused(Code.FAILED_PRECONDITION, "still has a file"):
+            second.publish(volume, "new", ONE_NODE)
+    second.unpublish(volume, publish_when_free(second, volume, "new"))
+    driver.nothing_is_mounted()
+
+
 def test_whole_file_system_can_be_exclusive(driver: Driver, second: Driver) -> None:
     whole = f"/{FILESYSTEM}"
     with driver.published(driver.create("keeps-the-mount")):
