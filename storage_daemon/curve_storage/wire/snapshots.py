@@ -134,6 +134,10 @@ class ChangedBlocksRequest(msgspec.Struct):
     """Asks which blocks of some chunks differ between the snapshot `base` and the later `snapshot`.
 
     Without a base, every block that has data counts as changed. The reply is one `ChunkChanges` per chunk, in order.
+
+    Attributes:
+        base_chunks: The chunk that `base` has in the place of each of `chunks`, which is another one after a rollback.
+            If they are given, the reply omits the chunks that have not changed.
     """
 
     group: int
@@ -141,6 +145,7 @@ class ChangedBlocksRequest(msgspec.Struct):
     snapshot: SequenceNumber
     chunks: Annotated[list[int], msgspec.Meta(max_length=MAX_CHANGED_CHUNKS)]
     base: SequenceNumber | None = None
+    base_chunks: Annotated[list[int], msgspec.Meta(max_length=MAX_CHANGED_CHUNKS)] = []
 
 
 class ChunkChanges(msgspec.Struct, array_like=True):
@@ -153,10 +158,11 @@ class ChunkChanges(msgspec.Struct, array_like=True):
         version: The sequence number at which the chunk last changed or was cloned, which can be 0. A chunk has the same
             contents in all snapshots in which it has the same version.
         changed: The blocks that differ from the base, including discarded ones.
-        allocated: The blocks that have data. All others read as zeros.
+        allocated: Those of the changed blocks that have data. The others read as zeros.
         stamp: The random identifier of the snapshot command that made this version final, or empty if it is unknown.
             After the disks are reverted to an earlier state, a version can recur with other contents, but never with
             the same stamp.
+        base_chunk: The chunk with which it was compared, or 0 from a chunkserver that ignores `base_chunks`.
     """
 
     chunk: int
@@ -164,3 +170,4 @@ class ChunkChanges(msgspec.Struct, array_like=True):
     changed: bytes
     allocated: bytes
     stamp: bytes = b""
+    base_chunk: int = 0

@@ -156,7 +156,8 @@ def test_changed_blocks_are_listed_between_snapshots_and_across_a_rollback(monke
         assert await admin.extents("/v@2", first.sn) == [(BLOCK_SIZE, BLOCK_SIZE), (GiB, BLOCK_SIZE)]
         await admin.rollback("/v@1")
         await admin.snapshot("/v@3")
-        assert await admin.extents("/v@3", second.sn) == await admin.extents("/v@2")
+        assert await admin.extents("/v@3", second.sn) == await admin.extents("/v@2", first.sn)
+        assert await admin.extents("/v@3", first.sn) == []
         await admin.delete("/v@2")
         with pytest.raises(SnapshotGone):
             await admin.extents("/v@3", second.sn)

@@ -1,8 +1,11 @@
-"""Report which blocks of a volume's chunks differ between two of its snapshots, for incremental backups.
+"""Report which blocks of a volume's chunks differ between two of its snapshots, for backups and replication.
 
 Snapshots are identified by ascending numbers, and `base` is the older of the two. The blocks of a chunk that are
 written after a snapshot go to a new file, a *layer*. A chunk's layers form its *stack*, which for a cloned chunk also
 names its *origin*, the source of the clone. Sets of blocks are integers with one bit for each block.
+
+The stacks are in memory, and say which blocks may differ. A file is opened only to see which of those have data, so
+an unchanged chunk costs no I/O.
 
 A backup can also skip a chunk without a base, by the chunk's *version*: the volume's snapshot sequence number when the
 chunk last changed. If the disks are reverted to an earlier state, a version can recur with other contents. It therefore
@@ -31,40 +34,68 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
             where=f"volume {request.volume}",
             todo="Name the older snapshot as the base",
         )
+    if request.base_chunks and (request.base is None or len(request.base_chunks) != len(request.chunks)):
+        raise InvalidArgument(
+            "cannot list changed blocks: the request needs a base, and one chunk of it for each chunk",
+            where=f"volume {request.volume}",
+        )
     # The barrier waits until this leader has applied all committed entries.
     await context.host.read_barrier(request.group)
     changes = []
-    for chunk in request.chunks:
+    volume, base, snapshot = request.volume, request.base, request.snapshot
+    for chunk, base_chunk in zip(request.chunks, request.base_chunks or request.chunks, strict=True):
+        blocks = _find_candidates(copyset, volume, chunk=chunk, snapshot=snapshot, base_chunk=base_chunk, base=base)
+        # `check_chunk` may open the file. A chunk of another volume must reach it, and be refused.
+        if request.base_chunks and not blocks and not copyset.allocations.is_foreign(chunk, volume):
+            continue
         # Read the headers of the chunk files ahead, so that `chunk_changes` does not block the event loop on them.
-        await prefetch_bases(copyset, locate(copyset, chunk, request.volume, request.snapshot, ALL_BLOCKS))
-        context.check_chunk(copyset, chunk, request.volume)
-        changes.append(chunk_changes(copyset, chunk, request.volume, request.base, request.snapshot))
+        await prefetch_bases(copyset, locate(copyset, chunk, volume, snapshot, blocks))
+        context.check_chunk(copyset, chunk, volume)
+        if base is not None:
+            may_be_discarded = blocks & ~_blocks_with_data(copyset, chunk, volume, snapshot, blocks)
+            await prefetch_bases(copyset, locate(copyset, base_chunk, volume, base, may_be_discarded))
+            context.check_chunk(copyset, base_chunk, volume)
+        changes.append(chunk_changes(copyset, chunk, volume, base, snapshot, base_chunk))
     # Check last that both snapshots still exist. During the loop, a repair may have fetched blocks from a peer that had
     # already deleted one of them, which would make the result wrong. The barrier reveals such a deletion.
     await context.host.read_barrier(request.group)
-    for snapshot in (request.base, request.snapshot):
-        if snapshot is not None and not copyset.layers.has_view(request.volume, snapshot):
-            raise snapshot_gone_error(request.volume, snapshot)
+    _check_snapshots(copyset, volume, base, snapshot)
     return changes
 
 
-def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, snapshot: int) -> ChunkChanges:
-    """Describe a chunk in a snapshot and how it differs from `base`. Raise SnapshotGone if either was deleted."""
-    allocated = _blocks_with_data(copyset, chunk, volume, snapshot)
-    stack = copyset.layers.stack(chunk, volume)
-    changed = allocated
+def chunk_changes(
+    copyset: Copyset, chunk: int, volume: int, base: int | None, snapshot: int, base_chunk: int = 0
+) -> ChunkChanges:
+    """Describe a chunk in a snapshot and how it differs from `base`. Raise SnapshotGone if either was deleted.
+
+    `base_chunk` is the chunk that `base` has in its place, if that is another one.
+    """
+    base_chunk = base_chunk or chunk
+    blocks = _find_candidates(copyset, volume, chunk=chunk, snapshot=snapshot, base_chunk=base_chunk, base=base)
+    changed = allocated = _blocks_with_data(copyset, chunk, volume, snapshot, blocks)
     if base is not None:
-        # Only a block with data in one of the two snapshots can differ.
-        changed |= _blocks_with_data(copyset, chunk, volume, base)
-        # It must also be in a layer that was created between them. The exception is cloning, as in a rollback, which
-        # replaces a chunk's contents without any layer.
-        was_cloned_after_base = stack.origin is not None and stack.origin.sn > base
-        if not was_cloned_after_base:
-            changed &= stack.owned_between(base, snapshot)
-    version = stack.version(snapshot)
+        # A block without data has changed only if it had some in the base.
+        changed |= _blocks_with_data(copyset, base_chunk, volume, base, blocks & ~allocated)
+    version = copyset.layers.stack(chunk, volume).version(snapshot)
     stamp = copyset.layers.volumes[volume].stamp_of(version)
-    return ChunkChanges(chunk, version, to_bitmap(changed), to_bitmap(allocated), stamp)
+    return ChunkChanges(chunk, version, to_bitmap(changed), to_bitmap(allocated), stamp, base_chunk)
 
 
-def _blocks_with_data(copyset: Copyset, chunk: int, volume: int, snapshot: int) -> int:
-    return allocated_blocks(copyset, locate(copyset, chunk, volume, snapshot, ALL_BLOCKS))
+def _find_candidates(
+    copyset: Copyset, volume: int, *, chunk: int, snapshot: int, base_chunk: int, base: int | None
+) -> int:
+    """Return the blocks of a chunk that may differ from the base, without opening a file."""
+    _check_snapshots(copyset, volume, base, snapshot)
+    if base is None:
+        return ALL_BLOCKS
+    return copyset.layers.may_differ(volume, chunk=chunk, view=snapshot, base_chunk=base_chunk, base=base)
+
+
+def _check_snapshots(copyset: Copyset, volume: int, base: int | None, snapshot: int) -> None:
+    for each in (snapshot, base):
+        if each is not None and not copyset.layers.has_view(volume, each):
+            raise snapshot_gone_error(volume, each)
+
+
+def _blocks_with_data(copyset: Copyset, chunk: int, volume: int, snapshot: int, blocks: int) -> int:
+    return allocated_blocks(copyset, locate(copyset, chunk, volume, snapshot, blocks))

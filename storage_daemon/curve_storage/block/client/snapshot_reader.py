@@ -4,8 +4,8 @@ A snapshot is identified by its volume and its *snapshot number* (`sn`), which r
 The older snapshot of a comparison is the *base*. The MDS says which chunks make up each segment of a snapshot, and
 issues the access token. The data and the bitmaps of changed blocks come from the leaders of the chunks' copysets.
 
-A chunkserver can compare two snapshots only within one chunk. A rollback gives a segment other chunks, so the result
-may then include blocks that have not changed. It never omits one that has.
+A rollback gives a segment other chunks, which a chunkserver traces back to the earlier ones. If it cannot, as after
+flattening, the result includes blocks that have not changed. It never omits one that has.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ class ChunkChange:
         chunk_id: The ID of the chunk, or 0 if the snapshot has none at this index.
         stamp: Random bytes that distinguish equal versions from before and after the cluster's disks were reverted to
             an earlier state. It is empty if it is unknown.
+        discarded: Those of the included blocks that have no data, and are included because the base has some.
     """
 
     index: int
@@ -67,6 +68,7 @@ class ChunkChange:
     bitmap: int
     chunk_id: int
     stamp: bytes = b""
+    discarded: int = 0
 
     def extents(self) -> list[tuple[int, int]]:
         """Return the (offset in the volume, length) of each run of blocks, in bytes."""
@@ -260,10 +262,6 @@ class SnapshotReader:
         if end > start:
             yield start, end - start
 
-    async def written_blocks(self, segment: int) -> dict[int, int]:
-        """Return the bitmap of the blocks that have data for each chunk of one segment, by the chunk's position."""
-        return {each.index: each.bitmap for each in await self._query(segment, None)}
-
     async def _open_base(self, sn: int) -> SnapshotReader:
         if sn > self.snapshot.sn:
             raise InvalidArgument(
@@ -279,31 +277,49 @@ class SnapshotReader:
             ) from error
 
     async def _compare(self, segment: int, base: SnapshotReader | None) -> list[ChunkChange]:
-        """Return, for each chunk of a segment, the blocks that may differ from `base`, or all with data without one."""
+        """Return the blocks of a segment's chunks that may differ from `base`, or all with data without one."""
         if base is None:
-            return await self._query(segment, None)
-        if base._chunks_of(segment) == self._chunks_of(segment):
-            return await self._query(segment, base.snapshot.sn)
-        # The segment is new or was rolled back, so every block with data in either snapshot may differ.
-        pairs = zip(await self._query(segment, None), await base._query(segment, None), strict=True)
-        return [replace(new, bitmap=new.bitmap | old.bitmap) for new, old in pairs]
-
-    async def _query(self, segment: int, base_sn: int | None) -> list[ChunkChange]:
-        """Return one result for each chunk of a segment."""
+            return await self._query(segment)
         chunks = self._chunks_of(segment)
+        earlier = base._chunks_of(segment)
+        if [group for group, _ in chunks] == [group for group, _ in earlier]:
+            found = await self._ask(segment, base)
+            if chunks == earlier or all(each.base_chunk for each in found.values()):
+                return self._describe(segment, found)
+        # The segment is new, or an older chunkserver cannot follow its rollback. Every block with data may differ.
+        pairs = zip(await self._query(segment), await base._query(segment), strict=True)
+        return [replace(new, bitmap=new.bitmap | old.bitmap, discarded=old.bitmap & ~new.bitmap) for new, old in pairs]
+
+    async def _query(self, segment: int) -> list[ChunkChange]:
+        """Return the blocks with data of each chunk of a segment."""
+        if segment in self._segments:
+            return self._describe(segment, await self._ask(segment, None))
         first = segment * CHUNKS_PER_SEGMENT
-        if not chunks:
-            return [ChunkChange(first + number, 0, 0, 0) for number in range(CHUNKS_PER_SEGMENT)]
+        return [ChunkChange(first + number, 0, 0, 0) for number in range(CHUNKS_PER_SEGMENT)]
+
+    async def _ask(self, segment: int, base: SnapshotReader | None) -> dict[int, ChunkChanges]:
+        """Return what the copysets report of a segment, by chunk ID. Chunks that equal `base` may be missing."""
+        chunks = self._chunks_of(segment)
         found: dict[int, ChunkChanges] = {}
         for group in sorted({group for group, _ in chunks}):
             ids = [chunk for owner, chunk in chunks if owner == group]
-            request = ChangedBlocksRequest(group, self.snapshot.volume_id, self.snapshot.sn, ids, base_sn)
+            request = ChangedBlocksRequest(group, self.snapshot.volume_id, self.snapshot.sn, ids)
+            if base is not None:
+                request.base = base.snapshot.sn
+                request.base_chunks = [chunk for owner, chunk in base._chunks_of(segment) if owner == group]
             reply = await self._call(MessageType.CHANGED_BLOCKS, group, msgspec.msgpack.encode(request), ANY_LENGTH)
             found |= {each.chunk: each for each in msgspec.msgpack.decode(reply, type=list[ChunkChanges])}
-        # A chunk's version is the snapshot number at its last change, and can be 0. Raising it to `born` keeps a chunk
-        # from having the same version as the one that was at its index before the segment was allocated or replaced.
-        born = self._segments[segment].born
-        return [
-            ChunkChange(index, max(born, each.version), int.from_bytes(each.changed, "little"), each.chunk, each.stamp)
-            for index, each in enumerate((found[chunk] for _, chunk in chunks), first)
-        ]
+        return found
+
+    def _describe(self, segment: int, found: dict[int, ChunkChanges]) -> list[ChunkChange]:
+        """Convert the reports about a segment's chunks, in the order of their positions."""
+        changes = []
+        for index, (_, chunk) in enumerate(self._chunks_of(segment), segment * CHUNKS_PER_SEGMENT):
+            if each := found.get(chunk):
+                # A chunk's version is the snapshot number at its last change, and can be 0. Raising it to `born` keeps
+                # it from having the version of the chunk at its index before the segment was allocated or replaced.
+                version = max(self._segments[segment].born, each.version)
+                changed = int.from_bytes(each.changed, "little")
+                discarded = changed & ~int.from_bytes(each.allocated, "little")
+                changes.append(ChunkChange(index, version, changed, chunk, each.stamp, discarded))
+        return changes

@@ -15,12 +15,12 @@ from typing import NamedTuple
 from curve_storage.aio.pacing import pause
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.corruption import salvage
-from curve_storage.block.client.snapshot_reader import CONCURRENT_SEGMENTS, ChunkChange, SnapshotReader
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.block.client.split import split_range
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.snapshotclone.replication.format import BATCH_BYTES, MAX_EXTENTS, Changes, Extent
-from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, KiB, MiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB, MiB
 
 _MAX_GAP_BYTES = 32 * KiB
 """Changed ranges that are at most this far apart are read with one request."""
@@ -65,8 +65,9 @@ async def divide(
     At least one batch is yielded. Changed blocks that have no data are listed as discards.
     """
     batch = Batch(start, reader.size)
-    async for change, with_data in _find_data(reader, changes):
-        for changed, has_data in _list_ranges(change, with_data, start):
+    async for change in changes:
+        await pause()
+        for changed, has_data in _list_ranges(change, start):
             data_bytes = changed.length if has_data else 0
             if batch.size + data_bytes > BATCH_BYTES or len(batch.written) + len(batch.discarded) == MAX_EXTENTS:
                 # Each batch starts where the previous one ends, so that together they cover the volume.
@@ -80,39 +81,20 @@ async def divide(
     yield batch
 
 
-def _list_ranges(change: ChunkChange, with_data: int, start: int) -> list[_ChangedRange]:
+def _list_ranges(change: ChunkChange, start: int) -> list[_ChangedRange]:
     """Return the changed ranges of a chunk from the volume's offset `start` on, in order.
 
-    `with_data` is the bitmap of the chunk's blocks that have data. Ranges with data are cut so that any fits a batch.
+    Ranges with data are cut so that any fits a batch.
     """
     skipped_blocks = max(0, start - change.index * CHUNK_SIZE) // BLOCK_SIZE
     # Clear the bits of the blocks before `start`.
     changed = (change.bitmap >> skipped_blocks) << skipped_blocks
-    discarded = replace(change, bitmap=changed & ~with_data)
-    written = replace(change, bitmap=changed & with_data)
+    discarded = replace(change, bitmap=changed & change.discarded)
+    written = replace(change, bitmap=changed & ~change.discarded)
     ranges = [_ChangedRange(Range(offset, length), has_data=False) for offset, length in discarded.extents()]
     for offset, length in written.extents():
         ranges += [_ChangedRange(Range(*part), has_data=True) for part in split_range(offset, length, MiB)]
     return sorted(ranges)
-
-
-async def _find_data(
-    reader: SnapshotReader, changes: AsyncIterable[ChunkChange]
-) -> AsyncGenerator[tuple[ChunkChange, int], None]:
-    """Yield each change with the bitmap of the blocks of its chunk that have data in the snapshot."""
-    remaining = aiter(changes)
-    change = await anext(remaining, None)
-    while change:
-        # Collect the changes of a few segments, by segment, and ask for the bitmaps of those segments concurrently.
-        window: dict[int, list[ChunkChange]] = {}
-        while change and (len(window) < CONCURRENT_SEGMENTS or change.index // CHUNKS_PER_SEGMENT in window):
-            window.setdefault(change.index // CHUNKS_PER_SEGMENT, []).append(change)
-            change = await anext(remaining, None)
-        found = await gather_or_cancel(map(reader.written_blocks, window))
-        for in_segment, with_data in zip(window.values(), found, strict=True):
-            for each in in_segment:
-                yield each, with_data[each.index]
-            await pause()
 
 
 async def read(reader: SnapshotReader, batch: Batch) -> Changes:

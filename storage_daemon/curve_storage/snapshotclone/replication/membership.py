@@ -27,7 +27,7 @@ from curve_storage.proto.mds_pb2 import Volume, VolumeRef
 from curve_storage.snapshotclone.replication import holding, record_labels, site_facts
 from curve_storage.snapshotclone.replication.format import OfferedVolume
 from curve_storage.snapshotclone.replication.records import Member
-from curve_storage.snapshotclone.replication.reverting import return_to, revert
+from curve_storage.snapshotclone.replication.reverting import return_to, revert, roll_back
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 
 
@@ -107,7 +107,7 @@ async def retire_others(local: LocalVolumes, remaining_uids: Collection[str]) ->
             # A half-written volume is made consistent before anybody else can use it.
             if isinstance(local.content(member), (Receiving, Reverting)):
                 points = {key: point for key, point in local.all_points.items() if member.uid in point.snapshots}
-                await revert(local, member, points[max(points)] if points else None)
+                await (roll_back(local, member, points[max(points)]) if points else revert(local, member, None))
             member = replace(member, has_left=True, is_retained=True)
             await local.save(local.record.with_members(member))
             await record_labels.synchronize(local)

@@ -76,8 +76,7 @@ class Receiver(Transfer):
         if local.content(member) == AtPoint(offer.point):
             return
         # Normally the volume is first reverted to the base, or emptied for a full copy. Old data is instead replaced as
-        # a full copy advances. If the volume were emptied, a failover in mid-copy would have to write all of its last
-        # point back, for which there may be neither time nor room.
+        # a full copy advances. Emptying the volume would free nothing while its last point keeps the data.
         is_replacing = offered.is_full and offered.has_changes and local.content(member) != Empty()
         # An earlier attempt that has made progress has prepared the volume already.
         if (offset := holding.find_progress(local, member, offer.id)) is None:

@@ -12,16 +12,14 @@ volume is marked as `Reverting` before the first write, and as `AtPoint` or `Emp
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections.abc import AsyncIterable, Sequence
+from collections.abc import AsyncIterable
 from contextlib import aclosing
 from datetime import UTC, datetime
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange
-from curve_storage.errors import NoSpace
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.standby_content import AtPoint, Empty, Reverting
 from curve_storage.proto import snapshots_pb2
@@ -29,10 +27,8 @@ from curve_storage.proto.mds_pb2 import VolumeRef
 from curve_storage.snapshotclone.replication import blocks, holding
 from curve_storage.snapshotclone.replication.records import Member
 from curve_storage.snapshotclone.replication.volumes import DIVERGED_LABEL, SITE_LABEL, LocalVolumes, Point
-from curve_storage.snapshotclone.tasks import snapshot_space
 from curve_storage.units import CHUNK_SIZE
 
-_SPACE_CHECK_SECONDS = 2.0
 _REVERTED_CHUNKS = 16384
 """The number of chunks whose bitmaps are in memory while a volume is reverted."""
 
@@ -52,70 +48,34 @@ async def preserve(local: LocalVolumes, point: Point) -> None:
 
 
 async def return_to(local: LocalVolumes, point: Point) -> None:
-    """Revert the standby volumes to the content that they have in a recovery point.
-
-    A volume is normally reverted by rewriting its changed blocks, which takes space but keeps the next transfer
-    small. If its disks are too full for that, it is rolled back to the snapshot instead.
-
-    Raises:
-        NoSpace: A disk has become full meanwhile. The next call needs no space on it.
-    """
-
+    """Give the standby volumes the content that they have in a recovery point, without copying data."""
     members = [each for each in local.record.active.values() if each.uid in point.snapshots and local.is_held(each)]
-    for member in await _find_without_room(local, members, point):
-        await _roll_back(local, member, point)
-    is_done = asyncio.Event()
-
-    async def revert_all() -> None:
-        width = local.context.config.parallel_chunks
-        for first in range(0, len(members), width):
-            await gather_or_cancel(revert(local, each, point) for each in members[first : first + width])
-        is_done.set()
-
-    async def watch_space() -> None:
-        # A write to a full disk does not fail, but waits for longer than a failover may take.
-        while not is_done.is_set():
-            try:
-                async with asyncio.timeout(_SPACE_CHECK_SECONDS):
-                    await is_done.wait()
-            except TimeoutError:
-                if await _find_without_room(local, members, point):
-                    raise NoSpace("cannot revert the volumes: a disk is full; rolling them back instead") from None
-
-    await gather_or_cancel([revert_all(), watch_space()])
+    await gather_or_cancel(roll_back(local, each, point) for each in members)
 
 
-async def _find_without_room(local: LocalVolumes, members: Sequence[Member], point: Point) -> list[Member]:
-    """Return the members that have no room for `revert`, and can be rolled back instead."""
+async def roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
+    """Return a volume to a point at once. This takes no space, and the next transfer still has only the changes."""
+    snapshot = point.snapshots[member.uid]
     # A volume can be rolled back only to a snapshot of its own. That of a volume that was created again is not.
-    changed = {
-        each.volume_id: each
-        for each in members
-        if local.content(each) != AtPoint(point.label.id) and point.snapshots[each.uid].volume_id == each.volume_id
-    }
-    disks = await snapshot_space.find_short_disks(local.context, list(changed))
-    # A volume is at risk if the MDS will soon block its writes for lack of space.
-    return [changed[key] for key, disk in disks.items() if disk.used > snapshot_space.FULL or disk.is_volume_at_risk]
-
-
-async def _roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
-    """Return a volume to a point without taking space. Its next transfer is as large as a full copy."""
-    content = Reverting(secrets.token_hex(4))
-    await holding.mark(local, member, content)
-    reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=point.snapshots[member.uid].sn)
-    await local.context.mds.snapshots.Rollback(
-        snapshots_pb2.RollbackRequest(
-            snapshot=reference, request_id=f"revert-{content.nonce}", holder=local.encode_holder(content)
+    if snapshot.volume_id != member.volume_id:
+        await revert(local, member, point)
+    elif local.content(member) != AtPoint(point.label.id):
+        content = Reverting(secrets.token_hex(4))
+        await holding.mark(local, member, content)
+        reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=member.volume_id), sn=snapshot.sn)
+        await local.context.mds.snapshots.Rollback(
+            snapshots_pb2.RollbackRequest(
+                snapshot=reference, request_id=f"revert-{content.nonce}", holder=local.encode_holder(content)
+            )
         )
-    )
-    await holding.mark(local, member, AtPoint(point.label.id))
+        await holding.mark(local, member, AtPoint(point.label.id))
 
 
 async def revert(local: LocalVolumes, member: Member, point: Point | None) -> None:
     """Give a standby volume the content that it has in a recovery point, or make it empty if `point` is None.
 
-    This rewrites the changed blocks. A snapshot rollback would give the volume new chunks, after which every block
-    would count as changed.
+    This rewrites the changed blocks, for a standby that goes on receiving. Nobody waits for that, whereas each rollback
+    leaves the volume reading through one more snapshot.
     """
     content = AtPoint(point.label.id) if point else Empty()
     if local.content(member) == content:

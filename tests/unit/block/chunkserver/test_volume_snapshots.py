@@ -264,10 +264,10 @@ async def test_changed_blocks_and_versions_do_not_depend_on_merging(port: Port) 
     await port.cut(10, 20)
     await port.write(2, 1, 4)
     await port.cut(10, 20, 30)
-    assert await port.changes(20, 10) == [(11, 0b101, 0b110), (0, 0, 0)]
+    assert await port.changes(20, 10) == [(11, 0b101, 0b100), (0, 0, 0)]
     await port.cut(20, 30)
     await port.compact()
-    assert await port.changes(30, 20) == [(11, 0, 0b110), (21, 0b10, 0b10)]
+    assert await port.changes(30, 20) == [(11, 0, 0), (21, 0b10, 0b10)]
     with pytest.raises(SnapshotGone):
         await port.changes(30, 10)
     with pytest.raises(InvalidArgument):

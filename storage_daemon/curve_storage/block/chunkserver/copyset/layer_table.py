@@ -150,6 +150,30 @@ class LayerTable:
             volume = origin.volume
             view = origin.snapshot
 
+    def may_differ(self, volume: int, *, chunk: int, view: int, base_chunk: int, base: int) -> int:
+        """Return the blocks that may differ between a chunk in the snapshot `view` and one in the older one, `base`.
+
+        The two chunks are the same unless the volume was rolled back in between. The comparison then follows the
+        chunk's origins to `base_chunk`. If they do not lead there, as after flattening, every block may differ.
+        """
+        blocks = 0
+        while chunk != base_chunk:
+            stack = self.stack(chunk, volume)
+            origin = stack.origin
+            if origin is None or origin.volume != volume or view < origin.sn:
+                return ALL_BLOCKS
+            # No layer is born before its chunk is cloned, so these are all that the view sees.
+            blocks |= stack.owned_between(-1, view)
+            chunk = origin.chunk
+            view = origin.snapshot
+        stack = self.stack(chunk, volume)
+        # A rollback may have returned to a snapshot before the base.
+        older, newer = min(base, view), max(base, view)
+        # Cloning gives a chunk its contents without any layer.
+        if stack.origin is not None and stack.origin.sn > older:
+            return ALL_BLOCKS
+        return blocks | stack.owned_between(older, newer)
+
     def destination(self, chunk: int, volume: int, offset: int, length: int) -> int:
         """Return the ID of the file to which a write to a range of a chunk would go now.
 
