@@ -232,6 +232,8 @@ def test_forced_promotion_does_not_wait_for_the_full_copy_after_a_rollback() -> 
         a.stop()
         a.do(a.admin.snapshot("/data@mine"))
         a.do(a.admin.rollback("/data@mine"))
+        # Without this, the changes could be traced across the rollback, and there would be none.
+        a.do(a.admin.flatten("/data"))
         a.start()
         a.until(lambda: len(a.data_objects()) > 20)
         a.sleep(2)

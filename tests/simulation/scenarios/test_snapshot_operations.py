@@ -7,6 +7,7 @@ import itertools
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -161,6 +162,75 @@ def test_changed_blocks_are_listed_between_snapshots_and_across_a_rollback(monke
         await admin.delete("/v@2")
         with pytest.raises(SnapshotGone):
             await admin.extents("/v@3", second.sn)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.slow
+@simulated
+async def test_replicas_from_raft_snapshots_list_the_changes_across_a_rollback(admin: Administrator) -> None:
+    def is_rebuilt(lost: int) -> bool:
+        copysets = admin.tables.copysets.values()
+        return all(len(each.members) == 3 and lost not in each.members for each in copysets)
+
+    await admin.create("/v", "aaaa")
+    base = await admin.snapshot("/v@1")
+    await admin.write("/v", "b.b.")
+    await admin.rollback("/v@1")
+    device = await admin.open("/v")
+    await device.write(BLOCK_SIZE, b"c" * BLOCK_SIZE)
+    await device.discard(GiB, BLOCK_SIZE)
+    await device.close()
+    for machine in admin.world.chunkservers:
+        lost = machine.host.member_id
+        admin.crash(machine.process)
+        machine.format()
+        await admin.until("the replicas are rebuilt", partial(is_rebuilt, lost))
+        await asyncio.sleep(5)
+    await admin.snapshot("/v@2")
+    assert await admin.extents("/v@2", base.sn) == [(BLOCK_SIZE, BLOCK_SIZE), (GiB, BLOCK_SIZE)]
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.slow) for each in range(2, 7))])
+def test_changes_turn_any_snapshot_into_any_later_one_after_rollbacks_and_crashes(seed: int) -> None:
+    rng = random.Random(seed)
+
+    async def apply_changes(admin: Administrator, content: str, base_sn: int, name: str) -> str:
+        result = list(content)
+        async with aclosing(await admin.reader(name)) as reader:
+            async for change in reader.chunks(base_sn):
+                for position, offset in enumerate(OFFSETS):
+                    bit = 1 << offset % CHUNK_SIZE // BLOCK_SIZE if offset // CHUNK_SIZE == change.index else 0
+                    if bit & change.discarded:
+                        result[position] = "."
+                    elif bit & change.bitmap:
+                        result[position] = chr((await reader.read(offset, BLOCK_SIZE))[0])
+        return "".join(result)
+
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aa..")
+        snapshots: dict[str, tuple[int, str]] = {}
+        for letter in "bcdefghijklm":
+            if snapshots and rng.random() < 0.5:
+                await admin.rollback(rng.choice(list(snapshots)))
+            device = await admin.open("/v")
+            await device.write(rng.choice(OFFSETS), letter.encode() * BLOCK_SIZE)
+            await device.discard(rng.choice(OFFSETS), rng.choice((BLOCK_SIZE, BLOCK_SIZE, CHUNK_SIZE)))
+            await device.close()
+            name = f"/v@{letter}"
+            sn = (await admin.snapshot(name)).sn
+            if len(snapshots) > 3:
+                await admin.delete(deleted := rng.choice(list(snapshots)))
+                del snapshots[deleted]
+            if rng.random() < 0.15:
+                await admin.flatten("/v")
+            if rng.random() < 0.25:
+                admin.crash(rng.choice(admin.world.chunkservers).process)
+                await asyncio.sleep(3)
+            content = await admin.read(name)
+            for base_sn, earlier in snapshots.values():
+                assert await apply_changes(admin, earlier, base_sn, name) == content
+            snapshots[name] = (sn, content)
 
     run_scenario(scenario)
 

@@ -262,6 +262,10 @@ class SnapshotReader:
         if end > start:
             yield start, end - start
 
+    async def written_blocks(self, segment: int) -> dict[int, int]:
+        """Return the bitmap of the blocks that have data for each chunk of one segment, by the chunk's position."""
+        return {each.index: each.bitmap for each in await self._query(segment)}
+
     async def _open_base(self, sn: int) -> SnapshotReader:
         if sn > self.snapshot.sn:
             raise InvalidArgument(

@@ -15,11 +15,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterable
 from contextlib import aclosing
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.tasks import gather_or_cancel
-from curve_storage.block.client.snapshot_reader import ChunkChange
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
 from curve_storage.model.lost_ranges import LostRanges
 from curve_storage.model.standby_content import AtPoint, Empty, Reverting
 from curve_storage.proto import snapshots_pb2
@@ -27,7 +28,7 @@ from curve_storage.proto.mds_pb2 import VolumeRef
 from curve_storage.snapshotclone.replication import blocks, holding
 from curve_storage.snapshotclone.replication.records import Member
 from curve_storage.snapshotclone.replication.volumes import DIVERGED_LABEL, SITE_LABEL, LocalVolumes, Point
-from curve_storage.units import CHUNK_SIZE
+from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT
 
 _REVERTED_CHUNKS = 16384
 """The number of chunks whose bitmaps are in memory while a volume is reverted."""
@@ -91,12 +92,21 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
             await volume.discard(0, volume.size)
         if snapshot is not None:
             async with await local.open_snapshot(snapshot) as reader:
-                changes = _list_changes(local, member, snapshot.sn) if is_own else reader.chunks()
+                changes = _invert(reader, _list_changes(local, member, snapshot.sn)) if is_own else reader.chunks()
                 async for batch in blocks.divide(reader, changes):
                     content_of_point = await blocks.read(reader, batch)
                     await local.label_lost(member, LostRanges.parse(content_of_point.lost))
                     await blocks.write(volume, content_of_point.extents)
     await holding.mark(local, member, content)
+
+
+async def _invert(base: SnapshotReader, changes: AsyncIterable[ChunkChange]) -> AsyncIterable[ChunkChange]:
+    """Yield the changes that undo those since `base`, in which the blocks that it lacks are the discarded ones."""
+    with_data: dict[int, int] = {}
+    async for change in changes:
+        if change.index not in with_data:
+            with_data = await base.written_blocks(change.index // CHUNKS_PER_SEGMENT)
+        yield replace(change, discarded=change.bitmap & ~with_data[change.index])
 
 
 async def _list_changes(local: LocalVolumes, member: Member, base_sn: int) -> AsyncIterable[ChunkChange]:

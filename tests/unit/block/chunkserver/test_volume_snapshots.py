@@ -274,6 +274,29 @@ async def test_changed_blocks_and_versions_do_not_depend_on_merging(port: Port) 
         await port.changes(20, 30)
 
 
+async def test_comparison_neither_opens_nor_lists_unchanged_chunks(port: Port) -> None:
+    await port.write(2, 0, 5)
+    await port.cut(10, 20)
+    await port.write(2, 1, 6)
+    await port.cut(10, 20, 30)
+    chunks = port.node.machine.chunks
+    for number in (1, 2):
+        chunks.get(number).flush()
+        chunks.close(chunks.get(number))
+    reply = await port.send(MessageType.CHANGED_BLOCKS, snapshot=30, base=20, chunks=[1, 2], base_chunks=[1, 2])
+    [found] = msgspec.msgpack.decode(reply, type=list[ChunkChanges])
+    assert (found.chunk, to_mask(found.changed)) == (2, 0b10)
+    assert chunks.is_closed(1) and chunks.is_closed(2)
+
+
+@pytest.mark.parametrize(("chunk", "base_chunk"), [(100, 100), (1, 100), (100, 1)])
+async def test_comparison_refuses_the_chunks_of_another_volume(port: Port, chunk: int, base_chunk: int) -> None:
+    await port.clone(6, 100, 10)
+    await port.cut(10, 20)
+    with pytest.raises(PermissionDenied):
+        await port.send(MessageType.CHANGED_BLOCKS, snapshot=20, base=10, chunks=[chunk], base_chunks=[base_chunk])
+
+
 async def test_clone_of_a_clone_outlives_its_sources_once_it_is_flattened(port: Port) -> None:
     await port.clone(6, 100, 10)
     await port.write(100, 2, 3, volume=6)
