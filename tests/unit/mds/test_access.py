@@ -20,7 +20,7 @@ def test_every_mds_rpc_has_an_authorization_rule() -> None:
     files = [importlib.import_module(f"{proto.__name__}.{name}") for name in modules if name != "volumehost_pb2"]
     services = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
     # The snapshotclone daemon serves these.
-    services = [service for service in services if service.name not in ("Backups", "Replications")]
+    services = [service for service in services if service.name not in ("Backups", "Replications", "Transfers")]
     methods = {f"/{service.full_name}/{method.name}" for service in services for method in service.methods}
     assert methods == RULES.keys(), "say in curve_storage/mds/api/authorization.py who may call it"
 
