@@ -1402,20 +1402,24 @@ class RefreshSessionRequest(_message.Message):
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SHARED_NODE_FIELD_NUMBER: _builtins.int
+    MUTATION_COUNTER_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     session: _builtins.str
     shared_node: _builtins.str
     """As in OpenVolumeRequest."""
+    mutation_counter: _builtins.int
+    """Rises with every write or discard that the client begins. It is 0 while one is unfinished, and if it is unknown."""
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
         session: _builtins.str = ...,
         shared_node: _builtins.str = ...,
+        mutation_counter: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "shared_node", b"shared_node", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mutation_counter", b"mutation_counter", "session", b"session", "shared_node", b"shared_node", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -325,7 +325,9 @@ class Point(_message.Message):
     snapshot: _builtins.str
     """The name of its snapshots and of their group, at both sites."""
     taken_ms: _builtins.int
-    """By the primary's clock, but never later than when this site learned of the point."""
+    """When the primary's volumes were last known to equal it. This advances while they are idle. It is by the primary's
+    clock, but never later than when this site learned of it.
+    """
     changed_bytes: _builtins.int
     uploaded_bytes: _builtins.int
     def __init__(

@@ -635,16 +635,24 @@ class CheckReadyReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REFUSAL_FIELD_NUMBER: _builtins.int
+    CONTENT_VERSION_FIELD_NUMBER: _builtins.int
+    CONTENT_AGE_MS_FIELD_NUMBER: _builtins.int
     refusal: _builtins.str
     """Why the volume cannot have a snapshot now, or empty if it probably can."""
+    content_version: _builtins.str
+    """Changes with every write to the volume, and is empty if it is unknown. Compare it only for equality."""
+    content_age_ms: _builtins.int
+    """The time since the volume's writer has reported that version."""
     def __init__(
         self,
         *,
         refusal: _builtins.str = ...,
+        content_version: _builtins.str = ...,
+        content_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_age_ms", b"content_age_ms", "content_version", b"content_version", "refusal", b"refusal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Callable, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from typing import Any
 
 import pytest
@@ -216,6 +216,22 @@ def test_failback_sends_only_changes_and_keeps_the_abandoned_writes() -> None:
         assert ["@diverged-" in name for name in a.snapshots()] == [True, True]
 
 
+def test_failback_undoes_abandoned_discards_and_first_writes() -> None:
+    with replicating() as (a, b):
+        a.store.away = True
+        a.write(log=".x..")
+        device = a.do(a.admin.open("/data"))
+        a.do(device.discard(GiB, BLOCK_SIZE))
+        a.do(device.close())
+        b.promote(force=True)
+        b.write(data="b...")
+        a.store.away = False
+        a.demote(force=True)
+        a.wait_for_point(data="baaa", log="a.a.")
+        b.demote()
+        assert dump(a, "log") == dump(b, "log")
+
+
 @slow
 def test_force_that_stays_in_a_request_works_only_once() -> None:
     with replicating() as (a, b):
@@ -383,18 +399,25 @@ def test_200_rounds_leave_two_snapshots_and_one_point_in_the_store() -> None:
 def test_default_interval_keeps_the_age_and_the_requests_low_whatever_the_clock(clock_error: int) -> None:
     with replicating(interval=60) as (a, b):
         a.service.process.wall_offset += clock_error
+        a.write(data="x...")
         a.sleep(70)
         before = a.store.requests + b.store.requests
         began = a.now
+        written_at = 0.0
         taken = dict[str, float]()
         oldest = 0.0
         while a.now - began < 180:
+            # Idle volumes would get no new points.
+            if a.now - written_at > 20:
+                a.write(data="x...")
+                written_at = a.now
             for name in a.snapshots():
                 taken.setdefault(name.partition("@")[2], a.now)
             oldest = max(oldest, a.now - taken[b.status().last_point.snapshot], a.status().age_seconds)
             a.sleep(0.5)
         assert 55 < oldest < 65
-        assert a.store.requests + b.store.requests - before <= 3 * 35
+        # Each point's data object is uploaded, downloaded, listed and deleted.
+        assert a.store.requests + b.store.requests - before <= 3 * (35 + 4)
         a.stop()
         a.sleep(30)
         assert b.status().age_seconds > 29
@@ -684,7 +707,7 @@ def test_primary_gives_up_its_points_before_they_block_writes(monkeypatch: pytes
 
 @slow
 @pytest.mark.usefixtures("small_objects")
-def test_failover_during_a_second_full_copy_rewrites_only_what_was_copied() -> None:
+def test_failover_during_a_second_full_copy_rewrites_nothing() -> None:
     async def list_rewritten(path: str, base_sn: int) -> list[int]:
         await b.admin.snapshot(f"{path}@now")
         async with aclosing(await b.admin.reader(f"{path}@now")) as reader:
@@ -697,7 +720,7 @@ def test_failover_during_a_second_full_copy_rewrites_only_what_was_copied() -> N
         b.until(lambda: refused)
         b.promote(force=True)
         assert b.read() == FIRST
-        assert max(b.do(list_rewritten(b.path("data"), b.status().volumes[0].sn))) < GiB
+        assert b.do(list_rewritten(b.path("data"), b.status().volumes[0].sn)) == []
 
 
 def lose_points(site: Site) -> None:
@@ -847,35 +870,29 @@ def test_full_standby_fails_over_after_half_of_a_point_with_a_trim(monkeypatch: 
 
 @slow
 @pytest.mark.usefixtures("small_objects")
-def test_standby_that_fills_while_it_reverts_fails_over_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def read_slowly(*arguments: Any) -> list[format.Extent]:
-        await asyncio.sleep(1)
-        return await read(*arguments)
+def test_failover_in_half_of_a_point_writes_nothing_and_the_failback_sends_only_changes() -> None:
+    with replicating() as (a, b):
+        kept = scatter(a, 40)
+        a.write(log="...z")
+        b.wait_for_point(data="aaaa", log="a.az")
+        apply_half(a, b)
+        a.store.away = True
+        b.promote(force=True)
+        b.do(b.admin.snapshot(f"{b.path('data')}@promoted"))
+        assert b.do(b.admin.extents(f"{b.path('data')}@promoted", b.status().volumes[0].sn)) == []
 
-    async def write_until_full() -> None:
-        neighbour = await b.admin.open("/neighbour")
-        with suppress(TimeoutError):
-            async with asyncio.timeout(4):
-                for chunk in range(64):
-                    await neighbour.write(chunk * CHUNK_SIZE, b"n" * BLOCK_SIZE)
-
-    read = blocks.read
-    with sites() as (a, b):
-        a.do(a.admin.create("/data", "a..a"))
-        fill(a, "/data", range(10))
-        b.apply(pb.ROLE_STANDBY, interval_seconds=2)
-        a.apply(pb.ROLE_PRIMARY, "data", interval_seconds=3600)
-        b.wait_for_point(data="f.fa")
-        device = a.do(a.admin.open("/data"))
-        a.do(device.discard(0, GiB))
-        a.do(device.close())
-        apply_half(a, b, {"data": "...b"})
-        b.do(b.admin.create("/neighbour", "...."))
-        monkeypatch.setattr(blocks, "read", read_slowly)
-        b.apply(pb.ROLE_PRIMARY, force=b.status().force_token)
-        b.do(write_until_full())
-        b.until(lambda: b.status().role == pb.ROLE_PRIMARY, 25, 1)
-        assert b.read() == {"data": "f.fa"}
+        changed = scatter(b, 5)
+        device = b.do(b.admin.open(b.path("data")))
+        b.do(device.discard(GiB, BLOCK_SIZE))
+        b.do(device.close())
+        heal(b)
+        before = b.store.uploaded_bytes
+        a.store.away = False
+        a.demote(force=True)
+        a.wait_for_point(data="aaa.", log="a.az")
+        assert b.store.uploaded_bytes - before < 10 * BLOCK_SIZE
+        b.demote()
+        assert dump(a) == dump(b) and (kept | changed).items() <= dump(a).items()
 
 
 @slow

@@ -129,6 +129,15 @@ class DataPath:
             allocator = self._sequences[group] = SequenceAllocator()
         return allocator
 
+    def count_mutations(self) -> int:
+        """Return a positive number that rises with every mutation that begins, or 0 while one is unfinished."""
+        total = 1
+        for sequence in self._sequences.values():
+            if len(sequence):
+                return 0
+            total += sequence.next - 1
+        return total
+
     def request(
         self,
         kind: int,

@@ -59,6 +59,7 @@ class VolumeSession:
         shared_node: This node's name if the volume is shared between nodes, and otherwise empty.
         on_volume: Called with the volume's record whenever the MDS sends it.
         on_lost: Called when the MDS refuses to renew or reopen the session.
+        count_mutations: Returns the `mutation_counter` of each renewal, by which the MDS recognizes an idle volume.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class VolumeSession:
         self.cipher: VolumeCipher | None = None
         self.on_volume: Callable[[mds_pb2.Volume], None] = lambda _volume: None
         self.on_lost: Callable[[CurveError], None] = lambda _error: None
+        self.count_mutations: Callable[[], int] = lambda: 0
 
     @property
     def where(self) -> str:
@@ -156,11 +158,13 @@ class VolumeSession:
         Raises:
             NotFound: The MDS no longer has the session.
         """
-        reply = await self._mds.namespace.RefreshSession(
-            mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id, shared_node=self.shared_node),
-            timeout=timeout,
-            wait_for_ready=wait_for_ready,
+        request = mds_pb2.RefreshSessionRequest(
+            volume_id=self.volume_id,
+            session=self._id,
+            shared_node=self.shared_node,
+            mutation_counter=self.count_mutations(),
         )
+        reply = await self._mds.namespace.RefreshSession(request, timeout=timeout, wait_for_ready=wait_for_ready)
         # Open connections send the new token with their next request.
         self.token = reply.token or self.token
         self._update_volume(reply.volume)

@@ -114,6 +114,7 @@ class BlockVolume:
         self.fenced = False
         session.on_volume = self._on_volume_update
         session.on_lost = self._on_session_lost
+        session.count_mutations = self._data.count_mutations
         self._calls = self._data.calls
         self._lookup = SegmentLookup(cluster, session, self._segments, self._calls, stall)
         self._lookup.on_loaded = self._reads.touch_segment

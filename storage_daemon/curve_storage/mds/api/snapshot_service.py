@@ -138,7 +138,12 @@ class SnapshotsService(Service, rpc.SnapshotsServicer):
 
     async def CheckReady(self, request: mds_pb2.VolumeRef, context: Context[Any, Any]) -> pb.CheckReadyReply:
         term = await self._term_for_client(context)
-        return pb.CheckReadyReply(refusal=term.snapshots.find_refusal(term.namespace.find(request.path, request.id)))
+        entry = term.namespace.find(request.path, request.id)
+        reply = pb.CheckReadyReply(refusal=term.snapshots.find_refusal(entry))
+        if version := term.sessions.find_content_version(entry):
+            reply.content_version = version.text
+            reply.content_age_ms = math.ceil((term.context.clock.monotonic() - version.at) * 1000)
+        return reply
 
     async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
         term = await self._term_for_client(context)

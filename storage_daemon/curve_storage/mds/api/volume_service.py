@@ -279,7 +279,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     ) -> pb.RefreshSessionReply:
         term = await self._term_for_client(context)
         _restrict_server(term, "", request.volume_id)
+        arrived = term.context.clock.monotonic()
         opened = await term.run(term.opener.refresh(request.volume_id, request.session, calling_node()))
+        term.sessions.record_mutations(opened.session, request.mutation_counter, arrived)
         term.node_liveness.record_session_contact(opened.entry, opened.session, calling_node() or request.shared_node)
         return pb.RefreshSessionReply(volume=convert.volume(term, opened.entry), token=opened.token)
 

@@ -9,9 +9,14 @@ The *epoch* increases when the volume passes to another node or machine, and end
 increases within an epoch each time the volume is opened for writing, and ends only the sessions of earlier writers.
 It starts again at 0 in each epoch, so the two are compared as a pair. A session that has been ended in either way is
 *outdated*. That follows from the volume's record alone, so it cannot be renewed even if its own record still exists.
+
+A writer counts its mutations, and reports the count with each renewal. Together with the epoch and the generation, that
+is the volume's *content version*, by which a replication recognizes an idle volume without asking its copysets.
 """
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 import msgspec
 
@@ -24,12 +29,22 @@ _UINT32_LIMIT = 1 << 32
 """The exclusive upper bound of epochs and generations, which have 32 bits."""
 
 
+@dataclass(frozen=True, slots=True)
+class ContentVersion:
+    """A text that changes with every write to a volume, and the monotonic time at which the volume had that version."""
+
+    text: str
+    at: float
+
+
 class Sessions:
     """Opens, renews and expires the sessions of all volumes."""
 
     def __init__(self, context: MdsContext) -> None:
         self._context = context
         self._deadlines: dict[str, float] = {}
+        # What each writer has reported with its latest renewal, by session ID.
+        self._versions: dict[str, ContentVersion] = {}
 
     def start(self) -> None:
         """Give every session a full TTL at the start of a term, because clients could not renew during the failover."""
@@ -53,6 +68,29 @@ class Sessions:
 
     def live_writers(self, volume: int) -> list[SessionRecord]:
         return [s for s in self.live_sessions(volume) if s.write]
+
+    def record_mutations(self, session: SessionRecord, counter: int, at: float) -> None:
+        """Remember the `mutation_counter` of a renewal that has arrived at the monotonic time `at`."""
+        if counter and session.write and session.id in self._deadlines:
+            self._versions[session.id] = ContentVersion(str(counter), at)
+        else:
+            self._versions.pop(session.id, None)
+
+    def find_content_version(self, entry: EntryRecord) -> ContentVersion | None:
+        """Return a volume's content version, or None if it is deleted or a writer may be changing it unnoticed."""
+        # The writers of earlier epochs have no sessions, but can write until they are fenced.
+        if entry.fenced_epoch < entry.epoch or entry.is_deleted:
+            return None
+        # A rollback starts a new epoch.
+        prefix = f"{entry.size}.{entry.epoch}.{entry.generation}"
+        sessions = self._context.tables.sessions.get(entry.id, {}).values()
+        writers = [each for each in sessions if each.write and not self._is_outdated(each, entry)]
+        if writers:
+            reported = self._versions.get(writers[0].id) if len(writers) == 1 else None
+            return ContentVersion(f"{prefix}.{reported.text}", reported.at) if reported else None
+        if entry.expired_writer == (entry.epoch, entry.generation):
+            return None
+        return ContentVersion(f"{prefix}.closed", self._context.clock.monotonic())
 
     def count(self) -> int:
         return sum(len(s) for s in self._context.tables.sessions.values())
@@ -120,6 +158,7 @@ class Sessions:
     def _drop_deadlines(self, sessions: list[SessionRecord]) -> None:
         for session in sessions:
             self._deadlines.pop(session.id, None)
+            self._versions.pop(session.id, None)
 
     async def commit_epoch(self, entry: EntryRecord) -> None:
         """Commit a volume's new epoch, and end the sessions of older epochs in the same transaction."""
@@ -185,11 +224,19 @@ class Sessions:
                 todo="Open the volume first",
             ) from None
 
-    async def close(self, volume: int, session_id: str) -> None:
+    async def close(self, volume: int, session_id: str, *, has_expired: bool = False) -> None:
+        """Delete a session. The caller must hold the volume's lock."""
         session = self._context.tables.sessions.get(volume, {}).get(session_id)
-        if session is not None:
-            await self._context.state.commit(delete=[session])
-            self._drop_deadlines([session])
+        if session is None:
+            return
+        entry = self._context.tables.entries.get(volume)
+        changed = []
+        if entry is not None and session.write and not self._is_outdated(session, entry):
+            expired_writer = (session.epoch, session.generation) if has_expired else None
+            if expired_writer != entry.expired_writer:
+                changed.append(msgspec.structs.replace(entry, expired_writer=expired_writer))
+        await self._context.state.commit(*changed, delete=[session])
+        self._drop_deadlines([session])
 
     async def expire(self) -> list[SessionRecord]:
         """Delete and return the sessions that were not renewed in time."""
@@ -198,6 +245,7 @@ class Sessions:
         if len(self._deadlines) > self.count():
             known = {one for sessions in self._context.tables.sessions.values() for one in sessions}
             self._deadlines = {one: deadline for one, deadline in self._deadlines.items() if one in known}
+            self._versions = {one: version for one, version in self._versions.items() if one in known}
         late = [
             session
             for sessions in list(self._context.tables.sessions.values())
@@ -209,6 +257,6 @@ class Sessions:
             # Check again under the lock, because a renewal may have arrived while this loop was waiting.
             async with self._context.locks.hold(session.volume):
                 if self._deadlines.get(session.id, 0.0) <= self._context.clock.monotonic():
-                    await self.close(session.volume, session.id)
+                    await self.close(session.volume, session.id, has_expired=True)
                     gone.append(session)
         return gone

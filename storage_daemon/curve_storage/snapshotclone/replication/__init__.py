@@ -5,6 +5,7 @@ replication, a `runner` observes both sites, asks `decide` for the next action, 
 
 - Decisions, without I/O: `decide`, `role_changes` and `offers` choose one of the `actions` for a `site`.
 - Timing: `schedule` decides when to take a point and when to poll.
+- Idle volumes: `idleness` finds out whether a point would equal the last one.
 - Absent volumes: `absence` finds those that a point must leave out.
 - This site: `volumes` reads the volumes and takes points, and `site_facts` draws conclusions from them. `holding` marks
   and releases volumes, and `record_labels` labels them. `membership` adds and retires volumes, `reverting` returns them

@@ -14,7 +14,7 @@ from curve_storage.snapshotclone.replication.format import Damage, Offer, State
 
 @dataclass(frozen=True)
 class TakePoint:
-    """Take a new recovery point, whose `PointId` gets this `number`."""
+    """Take a new recovery point, whose `PointId` gets this `number`, or confirm the last one if it would be equal."""
 
     number: int
 

@@ -92,6 +92,7 @@ class SharedStore:
         # with a small length first, and again only if it fills that length.
         lengths = (_USUAL_STATE_BYTES, format.MAX_OBJECT_BYTES) if kind is State else (format.MAX_OBJECT_BYTES,)
         for length in lengths:
+            metrics.store_requests.labels("get").inc()
             stored = bytes(await within(timeout, store.get(path, 0, length), store.where))
             if len(stored) < length:
                 break
@@ -116,6 +117,7 @@ class SharedStore:
             keys = tuple(self._context.repository.sealer.keyring.fingerprints.values())[: format.MAX_MASTER_KEYS]
             value = replace(value, keys=keys, key_in_use=sealer.keyring.fingerprints[sealer.active_key])
         stored = await asyncio.to_thread(format.seal, value, path, sealer)
+        metrics.store_requests.labels("put").inc()
         try:
             await within(timeout, store.put(path, stored), store.where)
         except BaseException:
@@ -143,7 +145,13 @@ class SharedStore:
         async for batch in batches(paths, _DELETE_BATCH):
             # A deposed instance stops here, because its successor may need the objects.
             await self._context.table.confirm_leadership()
+            metrics.store_requests.labels("delete").inc()
             await within(self.timeout, store.delete(list(batch)), store.where)
+
+    async def list_sizes(self, directory: str, timeout: float) -> dict[str, int]:
+        """Return the sizes of the objects in a directory, by name."""
+        metrics.store_requests.labels("list").inc()
+        return await list_directory(await self.open(), directory, timeout)
 
 
 class Bucket:
@@ -173,7 +181,7 @@ class Bucket:
                     return state
         # The other site is not known yet, has removed its state, or replicates with a third one. Search for it.
         store = await self.store.open()
-        listed = await list_directory(store, self._states, _STATE_TIMEOUT_SECONDS)
+        listed = await self.store.list_sizes(self._states, _STATE_TIMEOUT_SECONDS)
         others = [each for each in sorted(listed) if each != self._own and _CLUSTER_ID.fullmatch(each)]
         for other in others:
             state = await self._read_state(other)
@@ -230,7 +238,7 @@ class Bucket:
         stored = self._stored
         self._stored = None
         if stored is None:
-            stored = await list_directory(await self.store.open(), directory, self.store.timeout)
+            stored = await self.store.list_sizes(directory, self.store.timeout)
         kept = {name: size for name, size in stored.items() if offer and name.startswith(offer)}
         await self.store.delete(
             f"{directory}/{name}" for name in stored if name not in kept and _CHANGES.fullmatch(name)
@@ -246,7 +254,7 @@ class Bucket:
         full that the state cannot be written.
         """
         directory = self._data(self.peer)
-        stored = await list_directory(await self.store.open(), directory, self.store.timeout)
+        stored = await self.store.list_sizes(directory, self.store.timeout)
         await self.store.delete(
             f"{directory}/{name}" for name in stored if name.startswith(offer) and _CHANGES.fullmatch(name)
         )

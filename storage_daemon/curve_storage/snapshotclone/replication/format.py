@@ -106,6 +106,13 @@ class Damage(msgspec.Struct, frozen=True, kw_only=True):
     offset: Aligned
 
 
+class Confirmation(msgspec.Struct, frozen=True):
+    """The statement that the primary's volumes still equalled a point at the time `at_ms`."""
+
+    point: PointId
+    at_ms: Count
+
+
 class State(msgspec.Struct, frozen=True, kw_only=True):
     """What one site tells the other.
 
@@ -128,6 +135,8 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         volume_problems: Why the points lack some or all of the data of single volumes, by their UIDs.
         keys: The fingerprints of the master keys in its keyring, beginning with the active one.
         key_in_use: The fingerprint of the key that encrypts this state. Both sites have it, if they share any.
+        confirmation: What a primary with idle volumes sends instead of a new point. The standby acknowledges it by
+            repeating it.
     """
 
     id: Id
@@ -146,6 +155,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     volume_problems: Annotated[dict[Id, Problem], Meta(max_length=MAX_VOLUMES)] = {}
     keys: Annotated[tuple[Id, ...], Meta(max_length=MAX_MASTER_KEYS)] = ()
     key_in_use: Id | None = None
+    confirmation: Confirmation | None = None
 
     @property
     def head(self) -> PointId | None:

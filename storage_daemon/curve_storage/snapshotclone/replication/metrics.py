@@ -28,6 +28,11 @@ transferred = metrics.counter(
     "Compressed data that replications have `sent` to the backup target or `received` from it",
     ("direction",),
 )
+store_requests = metrics.counter(
+    "curve_replication_store_requests_total",
+    "Requests of replications to the backup target: `get`, `put`, `list` or `delete`",
+    ("operation",),
+)
 
 
 class ReplicationMetrics(ScrapeCollector):

@@ -21,7 +21,7 @@ from curve_storage.model.standby_content import PointId
 from curve_storage.snapshotclone.replication.actions import (
     Send,
 )
-from curve_storage.snapshotclone.replication.format import Damage, Offer, State
+from curve_storage.snapshotclone.replication.format import Confirmation, Damage, Offer, Role, State
 from curve_storage.snapshotclone.replication.site import Site
 
 
@@ -74,6 +74,13 @@ def find_unsafe_point(site: Site, peer: State | None) -> PointId | None:
     if peer:
         safe.update(peer.points, peer.deleted_points)
     return next((each for each in (site.state.incomplete, site.state.head) if each and each not in safe), None)
+
+
+def find_confirmation(role: Role, head: PointId | None, peer: State | None) -> Confirmation | None:
+    """Return the primary's confirmation of a standby's head, or the standby's acknowledgement of that to a primary."""
+    if peer is None or peer.role == role or peer.confirmation is None:
+        return None
+    return peer.confirmation if peer.confirmation.point == head else None
 
 
 def _find_open_damage(standby: State, offer: Offer) -> Damage | None:

@@ -10,6 +10,8 @@ the store.
 site's offer (`uploaded`), and the `damage` that it has found in the peer's offer. If the store cannot be read, the loop
 goes on for the sake of a forced promotion, and `exchange.check_read` raises the error in the actions that need it.
 
+While nothing is written, the primary *confirms* its last point instead of taking new ones (see `idleness`).
+
 Only the monotonic clock decides when something happens. Wall times are merely reported.
 """
 
@@ -31,6 +33,7 @@ from curve_storage.snapshotclone.replication import (
     format,
     holding,
     membership,
+    offers,
     promotion,
     record_labels,
     records,
@@ -40,7 +43,8 @@ from curve_storage.snapshotclone.replication import (
 from curve_storage.snapshotclone.replication.absence import Absences
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.exchange import Exchange
-from curve_storage.snapshotclone.replication.format import Offer, State
+from curve_storage.snapshotclone.replication.format import Confirmation, Offer, State
+from curve_storage.snapshotclone.replication.idleness import IdleWatch, Reading
 from curve_storage.snapshotclone.replication.receiver import Receiver
 from curve_storage.snapshotclone.replication.records import LastPoint
 from curve_storage.snapshotclone.replication.schedule import PointSchedule, choose_poll_pause
@@ -83,6 +87,10 @@ class Runner:
         self._clock = local.context.clock
         self.absences = Absences(local, self._clock)
         self._schedule = PointSchedule(self._clock.monotonic)
+        self._idle_watch = IdleWatch(local, self._clock)
+        self._confirmation: Confirmation | None = None
+        """The last confirmation that this site has made as the primary."""
+        self._delivered_confirmation: Confirmation | None = None
         self._transfer_state = TransferState(is_urgent=False)
         """The priority with which this replication waits for the transfer slots that all tasks share."""
         self._may_try_last_offer = True
@@ -91,6 +99,7 @@ class Runner:
         # A stopwatch that was never started, or has been expired, reads as infinitely long ago.
         self._since_observed = Stopwatch(self._clock)
         self._since_shortage = Stopwatch(self._clock)
+        self._since_confirmed = Stopwatch(self._clock)
         self._since_action = Stopwatch.started(self._clock)
         self._since_free_of_errors = Stopwatch.started(self._clock)
         self._since_point_delivered = Stopwatch.started(self._clock)
@@ -203,7 +212,17 @@ class Runner:
             volume_problems=site_facts.describe_lost_blocks(local)
             | self.absences.find_left_out(self._base)
             | site_facts.describe_missing_keys(local),
+            confirmation=self._describe_confirmation(),
         )
+
+    def _describe_confirmation(self) -> Confirmation | None:
+        """Return the confirmation of the newest point: a primary's own, or the one that a standby acknowledges."""
+        head = max(self.local.all_points, default=None)
+        if head not in self.local.points:
+            return None
+        if self.local.record.settings.role == "standby":
+            return offers.find_confirmation("standby", head, self.peer)
+        return self._confirmation if self._confirmation and self._confirmation.point == head else None
 
     # ---- The loop
 
@@ -228,9 +247,13 @@ class Runner:
 
         def choose_pause() -> float:
             if self.error is None:
-                site = self.describe_site()
-                since_action = self._since_action.seconds
-                return choose_poll_pause(site, self.peer, since_action=since_action, until_due=self._seconds_until_due)
+                return choose_poll_pause(
+                    self.describe_site(),
+                    self.peer,
+                    since_action=self._since_action.seconds,
+                    since_confirmed=self._since_confirmed.seconds,
+                    until_due=self._seconds_until_due,
+                )
             # Applications are waiting for a forced promotion.
             return min(backoff.next(), 1.0 if self.local.record.settings.is_forced else math.inf)
 
@@ -248,12 +271,23 @@ class Runner:
         """Read the other site's state, and act until there is nothing to do."""
         await self._observe()
         await self.exchange.try_read_peer()
+        has_confirmed = False
         while not self.is_removed:
             await self._observe()
             if (action := decide.decide(self.describe_site(), self.peer)) is None:
                 break
+            reading = None
+            if isinstance(action, actions.TakePoint):
+                # If publishing takes longer than the interval, confirming again would keep the peer from being read.
+                if has_confirmed:
+                    break
+                self.exchange.check_read()
+                reading = await self._idle_watch.read()
+                if reading and self._confirm_if_idle(reading):
+                    has_confirmed = True
+                    continue
             try:
-                await self._perform(action)
+                await self._perform(action, reading)
             finally:
                 self.transfer = None
             if not isinstance(action, actions.Publish):
@@ -282,6 +316,7 @@ class Runner:
                 await self.absences.check()
             self._since_observed.restart()
         await self._update_last_point(settings)
+        await self._apply_confirmation(settings)
         self.is_observed = True
 
     async def _update_last_point(self, settings: records.Settings) -> None:
@@ -297,7 +332,22 @@ class Runner:
         for offer in (self.exchange.uploaded, self.peer.offer if self.peer else None):
             if offer and offer.point == newest:
                 last = replace(last, changed_bytes=offer.changed_bytes, uploaded_bytes=offer.uploaded_bytes)
-        await local.save(replace(local.record, last_point=last))
+        await self._save_last_point(last)
+
+    async def _apply_confirmation(self, settings: records.Settings) -> None:
+        """Advance the time of the last point if both sites know a new confirmation of it."""
+        last = self.local.record.last_point
+        if last is None or last.id not in self.local.points:
+            return
+        confirmation = offers.find_confirmation(settings.role, last.id, self.peer)
+        if confirmation and confirmation != self._delivered_confirmation:
+            # The other site's clock may be ahead, which must not give the point a negative age.
+            await self._save_last_point(LastPoint(last.id, min(confirmation.at_ms, int(self._clock.wall() * 1000))))
+            self._delivered_confirmation = confirmation
+            self._since_confirmed.restart()
+
+    async def _save_last_point(self, last: LastPoint) -> None:
+        await self.local.save(replace(self.local.record, last_point=last))
         self._since_point_delivered.restart()
         self._schedule.note_delivered()
         self._note_progress()
@@ -315,13 +365,13 @@ class Runner:
 
     # ---- Actions
 
-    async def _perform(self, action: actions.Action) -> None:
+    async def _perform(self, action: actions.Action, reading: Reading | None) -> None:
+        """Perform an action. `reading` has the content versions from just before a `TakePoint`, if they are known."""
         local = self.local
         match action:
             case actions.TakePoint(number):
-                self.exchange.check_read()
                 began = self._clock.monotonic()
-                await self._take_point(number)
+                await self._take_point(number, reading)
                 self._schedule.note_taken(began)
             case actions.Send():
                 self.exchange.check_read()
@@ -362,7 +412,22 @@ class Runner:
                 await local.context.table.write_state(records.PREFIX + local.name, None)
                 self.is_removed = True
 
-    async def _take_point(self, number: int) -> None:
+    def _confirm_if_idle(self, reading: Reading) -> bool:
+        """Confirm the newest point if both sites have it and a new one would equal it. Return whether that is so."""
+        head = max(self.local.points, default=None)
+        peer = self.peer
+        if head is None or peer is None or peer.head != head or peer.incomplete:
+            return False
+        if not self._idle_watch.is_current(head, reading):
+            return False
+        # Poll eagerly for the acknowledgement, unless the standby has not even answered the previous confirmation.
+        if peer.confirmation == self._describe_confirmation():
+            self._since_action.restart()
+        self._confirmation = Confirmation(head, max(0, int((self._clock.wall() - reading.age_seconds) * 1000)))
+        self._schedule.note_taken(self._clock.monotonic(), reading.age_seconds)
+        return True
+
+    async def _take_point(self, number: int, before: Reading | None) -> None:
         """Take a point of the volumes that can take part, and carry the last snapshots of the others."""
         local = self.local
         point = await local.reserve_point(number)
@@ -372,6 +437,7 @@ class Runner:
         members = [each for uid, each in local.record.active.items() if uid not in left_out or uid in carried]
         taken_ms = int(self._clock.wall() * 1000)
         await local.take_point(point, taken_ms, members, check_marks=False, carried=carried.values())
+        self._idle_watch.note_point(point, None if left_out else before)
 
     async def _promote(self, point: PointId, term: int) -> None:
         """Become the primary, unless the grounds for that decision have changed. `decide` is then asked again."""
