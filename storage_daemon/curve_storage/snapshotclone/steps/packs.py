@@ -22,7 +22,10 @@ PACK_BYTES = 16 * MiB
 _MIN_USED_SHARE = 0.5
 """A pack counts as mostly unused if the backup uses less than this share of it."""
 _REWRITTEN_SHARE = 0.01
-"""The share of its size that a backup may upload again to retire packs, on top of as much as its new data."""
+"""The share of its size that any backup may upload again to retire packs."""
+_REWRITTEN_PER_NEW_BYTE = 2 / 3
+"""What a backup with more changes may upload again. This keeps up with any rate of change, and spreads the work over
+many backups when all packs of the first one become mostly unused at the same time."""
 _TOLERATED_WASTE = 0.25
 """No pack is retired while the waste in mostly unused packs is at most this share of all bytes that the backup uses.
 
@@ -105,8 +108,8 @@ class PackWriter:
 def choose_packs_to_retire(index: Index) -> set[bytes]:
     """Return the mostly unused packs that a new backup should give up, by uploading their remaining pieces again.
 
-    The collector deletes only whole packs, so without this a volume could keep many times its size. A backup uploads
-    no more for this purpose than its new data plus _REWRITTEN_SHARE of its size.
+    The collector deletes only whole packs, so without this a volume could keep many times its size. What a backup
+    uploads for this purpose is limited by its new data or its size.
     """
     used = index.used_bytes()
     header = index.header
@@ -116,7 +119,7 @@ def choose_packs_to_retire(index: Index) -> set[bytes]:
     if wasted_bytes <= _TOLERATED_WASTE * used.total():
         return set()
     retired = set()
-    bytes_allowed = header.uploaded_bytes + _REWRITTEN_SHARE * header.stored_bytes
+    bytes_allowed = max(_REWRITTEN_PER_NEW_BYTE * header.uploaded_bytes, _REWRITTEN_SHARE * header.stored_bytes)
     # The least used packs free the most space for each byte that is uploaded.
     for pack in sorted(mostly_unused, key=lambda pack: used_share[pack]):
         if used[pack] <= bytes_allowed:
