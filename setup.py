@@ -26,7 +26,7 @@ HOT = {
     "block.chunkserver": "handler_context read_handlers replica_read_handlers service statistics ticket_checks"
     " ticket_revocations ticket_service write_handlers",
     "block.chunkserver.copyset": "allocations chunk_directory commands file_opener file_supply layer_stack layer_table"
-    " missing_data open_files replica_files replicated_state state_machine writer_table",
+    " missing_data open_files piece_versions replica_files replicated_state state_machine writer_table",
     "block.chunkserver.disk": "block_bitmap checked_read chunk_file crc_combine",
     "block.chunkserver.integrity": "layered_read verified_read",
     "block.client": "batching data_path nearest_reads range_lock read_index replica_speed segment_map split throttle"

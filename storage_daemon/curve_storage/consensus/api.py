@@ -291,6 +291,13 @@ class ConsensusHost(Protocol):
         """
         ...
 
+    def pending_commands(self, group: int, limit: int) -> list[bytes] | None:
+        """Return the headers of all commands that this leader would apply before one that is submitted now.
+
+        Return None in the same cases as `unapplied_commands`.
+        """
+        ...
+
     def is_intact(self, group: int) -> bool:
         """Return whether the local replica is running, and is neither damaged nor installing a Raft snapshot."""
         ...

@@ -16,8 +16,13 @@ from typing import Annotated
 
 import msgspec
 
+from curve_storage.units import KiB
+
 MAX_CHANGED_CHUNKS = 64
 """The maximum number of chunks in one CHANGED_BLOCKS request."""
+PIECE_SIZE = 256 * KiB
+"""The part of a chunk whose changes are tracked separately for backups."""
+PIECE_TAG_BYTES = 8
 
 SequenceNumber = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
@@ -138,6 +143,8 @@ class ChangedBlocksRequest(msgspec.Struct):
     Attributes:
         base_chunks: The chunk that `base` has in the place of each of `chunks`, which is another one after a rollback.
             If they are given, the reply omits the chunks that have not changed.
+        estimate: Count all blocks of an ordinary chunk file as data, so that no file has to be opened.
+        with_tags: Include the tags of the pieces.
     """
 
     group: int
@@ -146,6 +153,8 @@ class ChangedBlocksRequest(msgspec.Struct):
     chunks: Annotated[list[int], msgspec.Meta(max_length=MAX_CHANGED_CHUNKS)]
     base: SequenceNumber | None = None
     base_chunks: Annotated[list[int], msgspec.Meta(max_length=MAX_CHANGED_CHUNKS)] = []
+    estimate: bool = False
+    with_tags: bool = False
 
 
 class ChunkChanges(msgspec.Struct, array_like=True):
@@ -163,6 +172,8 @@ class ChunkChanges(msgspec.Struct, array_like=True):
             After the disks are reverted to an earlier state, a version can recur with other contents, but never with
             the same stamp.
         base_chunk: The chunk with which it was compared, or 0 from a chunkserver that ignores `base_chunks`.
+        tags: PIECE_TAG_BYTES for each piece of the chunk, or nothing if they are unknown or were not requested. A piece
+            has the same contents in all snapshots in which it has the same tag.
     """
 
     chunk: int
@@ -171,3 +182,4 @@ class ChunkChanges(msgspec.Struct, array_like=True):
     allocated: bytes
     stamp: bytes = b""
     base_chunk: int = 0
+    tags: bytes = b""

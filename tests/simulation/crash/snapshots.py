@@ -22,7 +22,7 @@ from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repai
 from curve_storage.block.chunkserver.snapshot_service import survey
 from curve_storage.block.chunkserver.space.compaction import read_move
 from curve_storage.units import BLOCK_SIZE
-from curve_storage.wire.snapshots import CloneRequest, CutRequest, RetireRequest, VolumeRequest
+from curve_storage.wire.snapshots import PIECE_TAG_BYTES, CloneRequest, CutRequest, RetireRequest, VolumeRequest
 from tests.simulation.crash import crash_sweep
 from tests.simulation.crash.member import GROUP, MEMBERS, NODE, Loss, Member, SweepOs
 from tests.simulation.crash.model import SPAN, Command, State, Volume, content
@@ -208,6 +208,10 @@ class SnapshotWorkload(crash_sweep.Workload):
                 found = chunk_changes(copyset, chunk, volume, base, snapshot)
                 if not then.changed.get(chunk, 0) <= found.version <= then.touched.get(chunk, 0):
                     raise Loss(f"chunk {chunk} has the wrong version {found.version} in snapshot {snapshot}")
+                # All blocks lie in the first piece.
+                tag = copyset.layers.piece_tags(chunk, volume, snapshot)[:PIECE_TAG_BYTES]
+                if tag and not then.changed.get(chunk, 0) <= int.from_bytes(tag[:4], "little") <= snapshot:
+                    raise Loss(f"chunk {chunk} has the outdated tag {tag.hex()} in snapshot {snapshot}")
                 earlier = [0] * SPAN if base is None else state.snapshots[volume, base].chunk(chunk)
                 changed = sum(1 << block for block, number in enumerate(then.chunk(chunk)) if number != earlier[block])
                 if changed & ~to_mask(found.changed):

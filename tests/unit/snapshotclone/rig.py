@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -27,6 +28,7 @@ from curve_storage.snapshotclone.store.format import PIECE_BYTES, BackupHeader
 from curve_storage.snapshotclone.store.repository import Repository
 from curve_storage.startup.config import EtcdConfig
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, TiB
+from curve_storage.wire.snapshots import PIECE_TAG_BYTES
 from tests.support.memory_bucket import MemoryBucket
 
 KEYRING = Keyring("k1", {"k1": b"1" * 32})
@@ -41,12 +43,15 @@ class Volume:
         self.number = number
         self.blocks: dict[int, bytes] = {}
         self.stamps: dict[int, bytes] = {}
+        self.tags: dict[int, bytes] = {}
         self.read_bytes = 0
+        self.described_chunks = 0
 
     def write(self, offset: int, data: bytes) -> None:
         for at in range(0, len(data), BLOCK_SIZE):
             self.blocks[(offset + at) // BLOCK_SIZE] = data[at : at + BLOCK_SIZE]
             self.stamps[(offset + at) // CHUNK_SIZE] = os.urandom(16)
+            self.tags[(offset + at) // PIECE_BYTES] = os.urandom(PIECE_TAG_BYTES)
 
     def fill(self, *pieces: int, length: int = BLOCK_SIZE) -> None:
         """Write random data to the start of some pieces."""
@@ -65,13 +70,22 @@ class Volume:
         self.read_bytes += length
         return self._get(offset, length)
 
-    async def chunks(self) -> AsyncIterator[ChunkChange]:
+    async def estimate_chunks(self) -> AsyncIterator[ChunkChange]:
         bitmaps: dict[int, int] = {}
         for block in sorted(self.blocks):
             index, bit = divmod(block, CHUNK_SIZE // BLOCK_SIZE)
             bitmaps[index] = bitmaps.get(index, 0) | 1 << bit
         for index, bitmap in bitmaps.items():
             yield ChunkChange(index, 1, bitmap, index, self.stamps[index])
+
+    async def describe_chunks(self, indexes: list[int]) -> list[ChunkChange]:
+        self.described_chunks += len(indexes)
+        return [self._with_tags(chunk) async for chunk in self.estimate_chunks() if chunk.index in indexes]
+
+    def _with_tags(self, chunk: ChunkChange) -> ChunkChange:
+        count = CHUNK_SIZE // PIECE_BYTES
+        numbers = range(chunk.index * count, (chunk.index + 1) * count)
+        return replace(chunk, tags=b"".join(self.tags.get(number, bytes(PIECE_TAG_BYTES)) for number in numbers))
 
     async def aclose(self) -> None:
         pass

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import re
 import stat
@@ -19,7 +20,7 @@ from curve_storage.snapshotclone.store.directory_packer import Packer
 from curve_storage.snapshotclone.store.directory_unpacker import PageBuilder
 from curve_storage.snapshotclone.store.format import MAX_PIECE_BYTES, PIECE_BYTES, Content
 from curve_storage.snapshotclone.store.source_pages import SourcePiece
-from curve_storage.units import KiB, MiB
+from curve_storage.units import GiB, KiB, MiB
 
 TOP = TreeInode(0, 0, b"", stat.S_IFDIR | 0o755, 1, 2, 3, 4, 5, 4096)
 FILE = replace(TOP, index=1, name=b"f", mode=stat.S_IFREG | 0o644, size=100)
@@ -28,7 +29,11 @@ FILE = replace(TOP, index=1, name=b"f", mode=stat.S_IFREG | 0o644, size=100)
 def pack(items: Iterable[TreeItem], content: Content = Content.FILE_DATA) -> list[SourcePiece]:
     packer = Packer()
     pages = [*(page for item in items for page in packer.add(item)), *packer.finish()]
-    return [piece for page in pages if page.content is content for piece in page.list_pieces()]
+
+    async def list_pieces() -> list[SourcePiece]:
+        return [piece for page in pages if page.content is content for piece in await page.list_pieces()]
+
+    return asyncio.run(list_pieces())
 
 
 def files(inos: Iterable[int], length: int = 64 * KiB) -> list[TreeSlice]:
@@ -156,3 +161,23 @@ def test_file_cannot_put_unlimited_data_on_the_metaservers() -> None:
         page.add(Extent(index, 0, INLINE_LIMIT), bytes(INLINE_LIMIT))
     assert [item.index for item in page.items if item.file_slice.data] == [1, 2, 3]
     assert len(page.objects) == 3
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("file_bytes", [128 * KiB, 4 * GiB], ids=["small files", "large file"])
+def test_scattered_writes_change_the_identity_of_at_most_three_percent(file_bytes: int) -> None:
+    """A backup reads exactly the pieces that have a new identity."""
+    total = 4 * GiB
+
+    def write(position: int, length: int, number: int) -> TreeSlice:
+        index, offset = divmod(position, file_bytes)
+        return TreeSlice(index, 100 + index, Slice(offset, length, SliceObjects(7, number)))
+
+    step = min(file_bytes, CHUNK_SIZE)
+    slices = [write(position, step, 1 + position // step) for position in range(0, total, step)]
+    known = {piece.identity for piece in pack(slices)}
+    positions = random.Random(1).sample(range(0, total, 8 * KiB), 100)
+    slices += [write(position, 8 * KiB, total + position) for position in positions]
+    slices.sort(key=lambda each: (each.index, each.file_slice.offset // CHUNK_SIZE))
+    changed = sum(piece.size for piece in pack(slices) if piece.identity not in known)
+    assert 100 * 8 * KiB < changed <= 0.03 * total

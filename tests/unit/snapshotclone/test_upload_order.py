@@ -27,9 +27,9 @@ class WatchedVolume(Volume):
         self.fill(*range(0, pages * PAGE, PAGE))
         self.is_open = False
 
-    async def chunks(self) -> AsyncIterator[ChunkChange]:
+    async def estimate_chunks(self) -> AsyncIterator[ChunkChange]:
         self.is_open = True
-        async for chunk in super().chunks():
+        async for chunk in super().estimate_chunks():
             yield chunk
 
     async def aclose(self) -> None:

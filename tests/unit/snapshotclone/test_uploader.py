@@ -32,7 +32,7 @@ def no_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parent_check, "SAMPLE_BYTES", 0)
 
 
-async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read() -> None:
+async def test_small_write_reads_and_uploads_one_piece() -> None:
     service = Service()
     volume = Volume()
     volume.fill(*range(8), CHUNK, PAGE, length=PIECE_BYTES)
@@ -42,7 +42,7 @@ async def test_small_write_uploads_one_piece_and_unchanged_chunks_are_not_read()
     volume.read_bytes, size = 0, service.bucket.size()
     second = await service.back_up(volume)
     padding = PIECE_BYTES // 16
-    assert service.bucket.size() - size < PIECE_BYTES + padding + 8 * KiB and volume.read_bytes == 8 * PIECE_BYTES
+    assert service.bucket.size() - size < PIECE_BYTES + padding + 8 * KiB and volume.read_bytes == PIECE_BYTES
     assert (second.uploaded_bytes // PIECE_BYTES, second.stored_bytes // PIECE_BYTES) == (1, 10)
     assert await service.restores_to(first, before) and await service.restores_to(second, volume.pieces())
 
@@ -54,6 +54,7 @@ async def test_rewriting_equal_data_or_zeros_uploads_nothing() -> None:
     volume.fill(0, 1, PAGE)
     await service.back_up(volume)
     volume.stamps = {index: os.urandom(16) for index in volume.stamps}
+    volume.tags = {number: os.urandom(len(tag)) for number, tag in volume.tags.items()}
     volume.write(2 * PIECE_BYTES, bytes(MiB))
     second = await service.back_up(volume)
     assert not second.uploaded_bytes and await service.restores_to(second, volume.pieces())
@@ -65,7 +66,9 @@ async def test_cost_of_an_unchanged_volume_does_not_depend_on_its_pages(no_sampl
     volume.fill(*range(0, 40 * PAGE, PAGE))
     await service.back_up(volume)
     service.bucket.requests.clear()
+    volume.described_chunks = 0
     await service.back_up(volume)
+    assert not volume.described_chunks
     assert service.bucket.requests["put"] == 2 and service.bucket.requests.total() <= 13
 
 

@@ -44,6 +44,9 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
     changes = []
     volume, base, snapshot = request.volume, request.base, request.snapshot
     for chunk, base_chunk in zip(request.chunks, request.base_chunks or request.chunks, strict=True):
+        if request.estimate and base is None and copyset.allocations.permits(chunk, volume):
+            changes.append(_estimate(copyset, chunk, volume, snapshot))
+            continue
         blocks = _find_candidates(copyset, volume, chunk=chunk, snapshot=snapshot, base_chunk=base_chunk, base=base)
         # `check_chunk` may open the file. A chunk of another volume must reach it, and be refused.
         if request.base_chunks and not blocks and not copyset.allocations.is_foreign(chunk, volume):
@@ -60,7 +63,19 @@ async def list_changes(context: HandlerContext, copyset: Copyset, request: Chang
     # already deleted one of them, which would make the result wrong. The barrier reveals such a deletion.
     await context.host.read_barrier(request.group)
     _check_snapshots(copyset, volume, base, snapshot)
+    if request.with_tags:
+        for each in changes:
+            each.tags = copyset.layers.piece_tags(each.chunk, volume, snapshot)
     return changes
+
+
+def _estimate(copyset: Copyset, chunk: int, volume: int, snapshot: int) -> ChunkChanges:
+    """Describe a chunk in a snapshot from the layer table alone."""
+    _check_snapshots(copyset, volume, None, snapshot)
+    layers = copyset.layers
+    blocks = to_bitmap(layers.blocks_in_files(chunk, volume, snapshot))
+    version = layers.stack(chunk, volume).version(snapshot)
+    return ChunkChanges(chunk, version, blocks, blocks, layers.volumes[volume].stamp_of(version))
 
 
 def chunk_changes(

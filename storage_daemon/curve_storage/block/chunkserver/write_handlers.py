@@ -17,11 +17,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Any, Final
 
 from curve_storage.aio.tasks import gather_all
 from curve_storage.block.chunkserver.copyset import commands
-from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER
+from curve_storage.block.chunkserver.copyset.entry_effects import adds_no_data
+from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.replicated_state import fenced_error
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
@@ -31,8 +32,10 @@ from curve_storage.block.chunkserver.copyset.volume_cuts import (
     unannounced_sequence_error,
 )
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
+from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.handler_context import HandlerContext, check_extent, has_layers, reply_to_mutation
+from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks
 from curve_storage.block.chunkserver.messages import (
     decode,
 )
@@ -58,6 +61,8 @@ from curve_storage.wire.messages import (
 from curve_storage.wire.restores import FillRequest
 from curve_storage.wire.server import Request
 from curve_storage.wire.token import RESTORE, VOLUME
+
+_MAX_EXAMINED_COMMANDS: Final = 256
 
 
 class WriteHandlers:
@@ -279,7 +284,26 @@ class WriteHandlers:
             # The owner is not known yet. A wrong owner would have raised an error.
             self._open_file_and_retry(prefix, meta, request)
         elif self._admit_sn(request, copyset, meta):
-            self._host.submit(meta.group, prefix + meta.pack(), b"", partial(self._on_discarded, request, meta))
+            command = meta
+            if _is_partial_discard_with_layers(copyset, meta):
+                if copyset.chunks.is_closed(meta.chunk) and not is_prefetched:
+                    self._open_file_and_retry(prefix, meta, request)
+                    return
+                # `fstrim` discards all free space again and again, which must not look like a change to backups. The
+                # command is still needed, because it fences older writers and late duplicates of this request.
+                if self._has_no_data(copyset, meta):
+                    command = meta._replace(length=0)
+            self._host.submit(meta.group, prefix + command.pack(), b"", partial(self._on_discarded, request, meta))
+
+    def _has_no_data(self, copyset: Copyset, meta: ChunkMeta) -> bool:
+        """Return whether a range is certain to have no data when a command that is proposed now is applied."""
+        if copyset.chunks.is_closed(meta.chunk):
+            return False
+        places = copyset.layers.locate(meta.chunk, meta.volume, PRESENT, mask_of(meta.offset, meta.length))
+        if allocated_blocks(copyset, places):
+            return False
+        pending = self._host.pending_commands(meta.group, _MAX_EXAMINED_COMMANDS)
+        return pending is not None and all(adds_no_data(header, meta.chunk) for header in pending)
 
     def _open_file_and_retry(self, prefix: bytes, meta: ChunkMeta, request: Request) -> None:
         copyset = self._context.copyset(meta.group)
@@ -353,6 +377,17 @@ async def _read_owner(copyset: Copyset, chunk: int) -> None:
 def _is_new_leader(copyset: Copyset) -> bool:
     """Return whether the leader has yet to apply an entry of its own term, and so may lack earlier commands."""
     return copyset.applied_term != copyset.term
+
+
+def _is_partial_discard_with_layers(copyset: Copyset, meta: ChunkMeta) -> bool:
+    """Return whether a discard affects part of a chunk whose volume has had snapshots, and which is not a clone.
+
+    The others matter even without data: one of a whole chunk frees its file, and one in a clone hides its source.
+    """
+    layers = copyset.layers
+    if meta.length == CHUNK_SIZE or meta.volume not in layers.volumes:
+        return False
+    return layers.stack(meta.chunk, meta.volume).origin is None
 
 
 def _destination(copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int) -> int:

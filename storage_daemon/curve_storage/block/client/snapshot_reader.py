@@ -11,7 +11,7 @@ flattening, the result includes blocks that have not changed. It never omits one
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -61,6 +61,7 @@ class ChunkChange:
         stamp: Random bytes that distinguish equal versions from before and after the cluster's disks were reverted to
             an earlier state. It is empty if it is unknown.
         discarded: Those of the included blocks that have no data, and are included because the base has some.
+        tags: Identifies the contents of each piece, as in `ChunkChanges`. Only `describe_chunks` sets it.
     """
 
     index: int
@@ -69,6 +70,7 @@ class ChunkChange:
     chunk_id: int
     stamp: bytes = b""
     discarded: int = 0
+    tags: bytes = b""
 
     def extents(self) -> list[tuple[int, int]]:
         """Return the (offset in the volume, length) of each run of blocks, in bytes."""
@@ -244,6 +246,27 @@ class SnapshotReader:
             if base is not None:
                 await base.close()
 
+    async def estimate_chunks(self) -> AsyncGenerator[ChunkChange, None]:
+        """Yield the chunks that may have data in ascending order, with bitmaps that may include unwritten blocks.
+
+        Unlike `chunks`, this makes the chunkservers open no files.
+        """
+        segments = sorted(self._segments)
+        for first in range(0, len(segments), CONCURRENT_SEGMENTS):
+            window = segments[first : first + CONCURRENT_SEGMENTS]
+            replies = await gather_or_cancel(self._ask(each, None, estimate=True) for each in window)
+            for segment, found in zip(window, replies, strict=True):
+                for change in self._describe(segment, found):
+                    if change.bitmap:
+                        yield change
+
+    async def describe_chunks(self, indexes: Sequence[int]) -> list[ChunkChange]:
+        """Return the written blocks and the tags of these chunks, which must lie in one allocated segment."""
+        segment = indexes[0] // CHUNKS_PER_SEGMENT
+        chunks = self._chunks_of(segment)
+        selected = [chunks[index - segment * CHUNKS_PER_SEGMENT] for index in indexes]
+        return self._describe(segment, await self._ask(segment, None, with_tags_of=selected))
+
     async def extents(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[tuple[int, int], None]:
         """Yield the (offset, length) byte ranges of the snapshot that have data, none of which starts before `offset`.
 
@@ -301,13 +324,25 @@ class SnapshotReader:
         first = segment * CHUNKS_PER_SEGMENT
         return [ChunkChange(first + number, 0, 0, 0) for number in range(CHUNKS_PER_SEGMENT)]
 
-    async def _ask(self, segment: int, base: SnapshotReader | None) -> dict[int, ChunkChanges]:
-        """Return what the copysets report of a segment, by chunk ID. Chunks that equal `base` may be missing."""
-        chunks = self._chunks_of(segment)
+    async def _ask(
+        self,
+        segment: int,
+        base: SnapshotReader | None,
+        *,
+        estimate: bool = False,
+        with_tags_of: Sequence[tuple[int, int]] = (),
+    ) -> dict[int, ChunkChanges]:
+        """Return what the copysets report of a segment, by chunk ID. Chunks that equal `base` may be missing.
+
+        `with_tags_of` limits the result to these (group, chunk) pairs, and adds their tags.
+        """
+        chunks = with_tags_of or self._chunks_of(segment)
         found: dict[int, ChunkChanges] = {}
         for group in sorted({group for group, _ in chunks}):
             ids = [chunk for owner, chunk in chunks if owner == group]
-            request = ChangedBlocksRequest(group, self.snapshot.volume_id, self.snapshot.sn, ids)
+            request = ChangedBlocksRequest(
+                group, self.snapshot.volume_id, self.snapshot.sn, ids, estimate=estimate, with_tags=bool(with_tags_of)
+            )
             if base is not None:
                 request.base = base.snapshot.sn
                 request.base_chunks = [chunk for owner, chunk in base._chunks_of(segment) if owner == group]
@@ -325,5 +360,5 @@ class SnapshotReader:
                 version = max(self._segments[segment].born, each.version)
                 changed = int.from_bytes(each.changed, "little")
                 discarded = changed & ~int.from_bytes(each.allocated, "little")
-                changes.append(ChunkChange(index, version, changed, chunk, each.stamp, discarded))
+                changes.append(ChunkChange(index, version, changed, chunk, each.stamp, discarded, each.tags))
         return changes

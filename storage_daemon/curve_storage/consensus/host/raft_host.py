@@ -476,10 +476,19 @@ class RaftHost:
         return replica is not None and replica.raft is not None and replica.raft.log.applied < replica.raft.log.commit
 
     def unapplied_commands(self, group: int, limit: int) -> list[bytes] | None:
+        return self._commands_until(group, self.engine.raft_of(group).log.commit, limit)
+
+    def pending_commands(self, group: int, limit: int) -> list[bytes] | None:
+        last = self.engine.raft_of(group).log.last
+        queue = self.engine.group(group).queue
+        logged = self._commands_until(group, last, limit - len(queue))
+        return None if logged is None else logged + [proposal.header for proposal in queue]
+
+    def _commands_until(self, group: int, last: int, limit: int) -> list[bytes] | None:
         log = self.engine.raft_of(group).log
-        if log.commit - log.applied > limit or log.applied + 1 < log.offset:
+        if last - log.applied > limit or log.applied + 1 < log.offset:
             return None
-        entries = log.entries[log.applied + 1 - log.offset : log.commit + 1 - log.offset]
+        entries = log.entries[log.applied + 1 - log.offset : last + 1 - log.offset]
         return [entry.header for entry in entries if entry.kind != NOOP and entry.kind != CONFIG]
 
     def is_intact(self, group: int) -> bool:

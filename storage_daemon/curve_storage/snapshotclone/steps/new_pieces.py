@@ -6,7 +6,7 @@ that content can be shared.
 The content is compressed and stored as a *blob*. Many blobs are joined into a *pack*, one object in the backup target.
 
 The source gives each piece an *identity*, which is known without reading it and changes whenever the content may have
-changed. For a volume, it contains the version of the chunk. A stored piece has a *hint*, a hash of its identity and its
+changed. For a volume, it contains the piece's version. A stored piece has a *hint*, a hash of its identity and its
 digest. The next backup computes the hint from the present identity and the stored digest. If the result is the same,
 the piece is unchanged and need not be read.
 

@@ -223,7 +223,7 @@ class Uploader:
     async def _build(self, started: _PageInProgress, reader: PieceReader, known: KnownPieces) -> Page:
         """Return the stored form of a changed page, reading only the pieces that are not `known`."""
         source = started.source
-        wanted = source.list_pieces()
+        wanted = await source.list_pieces()
         pieces = started.pieces
         changed: list[int] = []
         for position, each in enumerate(wanted):

@@ -3,6 +3,9 @@
 A *piece* is PIECE_BYTES of the volume, and a *page* groups the pieces of VOLUME_PAGE_BYTES. Both lie at fixed offsets.
 Each has an *identity*, which changes whenever its content may have changed, and is known without reading it. The
 uploader reads only what has another identity than in the previous backup.
+
+The identity of a page consists of the versions of its chunks, which the chunkservers have in memory. Only for a changed
+page do they open the chunks' files to list the written blocks, and report the *tag* that identifies each piece.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from curve_storage.snapshotclone.steps.written_blocks import data_bytes, written
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, VOLUME_PAGE_BYTES, Content
 from curve_storage.snapshotclone.store.source_pages import DamagedContent, SourcePage, SourcePiece
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.wire.snapshots import PIECE_TAG_BYTES
 
 _BLOCKS_PER_PIECE = PIECE_BYTES // BLOCK_SIZE
 _PIECES_PER_CHUNK = CHUNK_SIZE // PIECE_BYTES
@@ -37,12 +41,12 @@ VolumePiece = SourcePiece[int]
 async def add_pages(run: TaskRun, uploader: Uploader) -> None:
     """Pass the written parts of the task's volume snapshot to the uploader, which adds them to the backup."""
     async with await run.open_snapshot() as reader:
-        chunks = [chunk async for chunk in reader.chunks() if chunk.bitmap]
+        chunks = [chunk async for chunk in reader.estimate_chunks()]
         sizes = [data_bytes(chunk) async for chunk in cooperatively(chunks)]
         await run.save(done_bytes=0, total_bytes=sum(sizes))
         # The chunks are in the order of their offsets, so those of a page are consecutive.
         groups = cooperatively(itertools.groupby(chunks, _page_key_of), 50)
-        pages = (_describe_page(key, list(page_chunks)) async for key, page_chunks in groups)
+        pages = (_describe_page(reader, key, list(page_chunks)) async for key, page_chunks in groups)
         describe = partial(VolumePieces, run.task.source.volume_id, run.task.source.sn)
         await uploader.add_pages(pages, PieceReader(partial(read_pieces, reader), describe))
 
@@ -51,13 +55,13 @@ def _page_key_of(chunk: ChunkChange) -> int:
     return chunk.index * CHUNK_SIZE // VOLUME_PAGE_BYTES
 
 
-def _describe_page(key: int, chunks: list[ChunkChange]) -> SourcePage[int]:
+def _describe_page(reader: SnapshotReader, key: int, chunks: list[ChunkChange]) -> SourcePage[int]:
     return SourcePage(
         content=Content.VOLUME,
         key=key,
         identity=hashlib.sha256(b"".join(_identity_of(chunk) for chunk in chunks)).digest(),
         progress_bytes=sum(data_bytes(chunk) for chunk in chunks),
-        list_pieces=partial(_list_pieces, chunks),
+        list_pieces=partial(_list_pieces, reader, [chunk.index for chunk in chunks]),
     )
 
 
@@ -68,16 +72,17 @@ def _identity_of(chunk: ChunkChange) -> bytes:
     return _IDENTITY.pack(chunk.index, chunk.chunk_id, chunk.version) + stamp
 
 
-def _list_pieces(chunks: list[ChunkChange]) -> list[VolumePiece]:
+async def _list_pieces(reader: SnapshotReader, indexes: list[int]) -> list[VolumePiece]:
     """Return the pieces of these chunks that have written blocks."""
     pieces = []
-    for chunk in chunks:
-        chunk_identity = _identity_of(chunk)
+    for chunk in await reader.describe_chunks(indexes):
+        prefix = _IDENTITY.pack(chunk.index, chunk.chunk_id, 0)
         for position in range(_PIECES_PER_CHUNK):
             written_blocks = (chunk.bitmap >> (position * _BLOCKS_PER_PIECE)) & _PIECE_MASK
             if written_blocks:
                 number = chunk.index * _PIECES_PER_CHUNK + position
-                identity = chunk_identity + bytes([position])
+                tag = chunk.tags[position * PIECE_TAG_BYTES : (position + 1) * PIECE_TAG_BYTES]
+                identity = (prefix + tag if tag else _identity_of(chunk)) + bytes([position])
                 pieces.append(SourcePiece(number=number, size=PIECE_BYTES, identity=identity, origin=written_blocks))
     return pieces
 

@@ -44,9 +44,10 @@ from curve_storage.model.backup_series import series_for
 from curve_storage.model.lost_ranges import LostText
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB, MiB
+from curve_storage.wire.snapshots import PIECE_SIZE
 
 T = TypeVar("T")
-PIECE_BYTES: Final = 256 * KiB
+PIECE_BYTES: Final = PIECE_SIZE
 """The size of a volume's pieces. A changed block causes the upload of one whole piece."""
 MAX_PIECE_BYTES: Final = MiB
 VOLUME_PAGE_BYTES: Final = 256 * MiB

@@ -70,11 +70,15 @@ class PageGrouper:
             return
         self._pieces = []
         self._weight = 0
+
+        async def list_pieces() -> list[SourcePiece[Origin]]:
+            return pieces
+
         yield SourcePage(
             content=self._content,
             key=self._key,
             identity=hashlib.sha256(b"".join(piece.identity for piece in pieces)).digest(),
             # The progress of a backup counts only the data of files.
             progress_bytes=sum(piece.size for piece in pieces) if self._content is Content.FILE_DATA else 0,
-            list_pieces=lambda: pieces,
+            list_pieces=list_pieces,
         )

@@ -2,7 +2,7 @@
 
 A backup divides its source into *pieces* of data, and groups those into *pages* (see `format`). Each has an *identity*,
 which changes whenever its content may have changed, and is known without reading it. For example, that of a volume's
-piece contains the version of its chunk.
+piece contains the version at which it last changed.
 
 With each piece, a backup stores its *digest*, the SHA-256 of its content, and a *hint* that ties the two together:
 
@@ -15,7 +15,7 @@ it shares the stored piece instead of reading the source. This module performs n
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from curve_storage.snapshotclone.store.format import Content
@@ -58,7 +58,7 @@ class SourcePage(NamedTuple, Generic[T]):
     identity: bytes
     # What the page adds to the backup's progress. File metadata adds nothing.
     progress_bytes: int
-    list_pieces: Callable[[], Sequence[SourcePiece[T]]]
+    list_pieces: Callable[[], Awaitable[Sequence[SourcePiece[T]]]]
 
 
 def lookup_of(identity: bytes) -> bytes:

@@ -122,6 +122,9 @@ class FakeHost:
     def has_unapplied_commits(self, group: int) -> bool:
         return False
 
+    def pending_commands(self, group: int, limit: int) -> list[bytes] | None:
+        return [header for header, _ in self.logs[group][self.machines[group].applied :]]
+
     def is_intact(self, group: int) -> bool:
         return True
 

@@ -88,6 +88,10 @@ class Port:
         found = msgspec.msgpack.decode(reply, type=list[ChunkChanges])
         return [(each.version, to_mask(each.changed), to_mask(each.allocated)) for each in found]
 
+    async def describe(self, snapshot: int, **fields: bool) -> ChunkChanges:
+        reply = await self.send(MessageType.CHANGED_BLOCKS, snapshot=snapshot, chunks=[1], **fields)
+        return msgspec.msgpack.decode(reply, type=list[ChunkChanges])[0]
+
     async def status(self, volume: int = VOLUME, kind: MessageType = MessageType.LAYER_STATUS) -> LayerStatus:
         return msgspec.msgpack.decode(await self.send(kind, volume), type=LayerStatus)
 
@@ -132,6 +136,40 @@ async def test_write_after_a_snapshot_goes_to_a_sparse_layer(port: Port, leased:
 async def test_chunk_first_written_after_a_snapshot_needs_no_layer(port: Port) -> None:
     await port.write(2, 0, 7)
     assert (await port.read(2), await port.read(2, 10), port.files()) == ([7, 0, 0], [0, 0, 0], [])
+
+
+async def test_discard_of_blocks_without_data_is_no_change(port: Port) -> None:
+    await port.discard(1, BLOCK_SIZE, BLOCK_SIZE)
+    await port.cut(20)
+    await port.compact()
+    before = await port.describe(20, with_tags=True)
+    assert before.version == 11 and before.tags
+    await port.cut(20)
+    await port.discard(1, BLOCK_SIZE, CHUNK_SIZE - BLOCK_SIZE)
+    await port.cut(30)
+    assert await port.describe(30, with_tags=True) == before and await port.read(1) == [1, 0, 0]
+
+
+async def test_discard_removes_the_data_of_a_write_that_is_not_applied_yet(port: Port) -> None:
+    await asyncio.gather(port.write(1, 2, 3), port.discard(1, 2 * BLOCK_SIZE, BLOCK_SIZE))
+    assert await port.read(1) == [1, 2, 0]
+
+
+async def test_late_duplicate_of_a_discard_without_effect_is_recognized(port: Port) -> None:
+    await port.discard(1, 2 * BLOCK_SIZE, BLOCK_SIZE, seq=50)
+    await port.write(1, 2, 3, seq=51)
+    await port.discard(1, 2 * BLOCK_SIZE, BLOCK_SIZE, seq=50)
+    assert await port.read(1) == [1, 2, 3]
+
+
+async def test_estimate_has_the_version_of_a_chunk_and_opens_no_file(port: Port) -> None:
+    exact = await port.describe(10)
+    await port.node.machine.checkpoint()
+    port.node.machine.load()
+    assert port.node.machine.chunks.is_closed(1)
+    estimate = await port.describe(10, estimate=True)
+    assert (estimate.version, estimate.stamp) == (exact.version, exact.stamp)
+    assert to_mask(estimate.allocated) & 3 == to_mask(exact.allocated) and port.node.machine.chunks.is_closed(1)
 
 
 async def test_write_with_an_old_number_is_refused_and_can_be_repeated(port: Port) -> None:

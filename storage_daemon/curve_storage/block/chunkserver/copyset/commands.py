@@ -5,7 +5,7 @@ integers are little-endian, and IDs are u64. The header starts with the operatio
 followed by:
 
 - WRITE, DISCARD, DELETE: the request's `ChunkMeta`, unchanged. A WRITE that a mount has made with a write ticket has
-  one more byte, which only affects the reply to a duplicate.
+  one more byte, which only affects the reply to a duplicate. A DISCARD has the length 0 if its range has no data.
 - INCOMPLETE_WRITE: a WRITE's `ChunkMeta`, then a bitmap of the blocks that the payload omits. A leader sends this in
   place of a WRITE if it no longer has these blocks (see `external_payloads`).
 - WRITEV: the batch's `VectorMeta` and extents, unchanged.

@@ -118,6 +118,14 @@ def writes_only_elsewhere(header: bytes, chunks: Collection[int]) -> bool:
     return op in _FILLS and commands.parse_fill(header).chunk not in chunks
 
 
+def adds_no_data(header: bytes, chunk: int) -> bool:
+    """Return whether a command certainly puts no data into a chunk."""
+    op = commands.operation(header)
+    if op == commands.MOVE:
+        return layer_commands.parse_move(header).chunk != chunk
+    return op in (commands.DISCARD, commands.DELETE) or writes_only_elsewhere(header, (chunk,))
+
+
 def _is_command(entry: LogEntry) -> bool:
     """Return False for Raft's own entries, such as changes of membership."""
     return entry.kind in (COMMAND, EXTERNAL)

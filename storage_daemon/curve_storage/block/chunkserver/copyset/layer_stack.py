@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from curve_storage.block.chunkserver.copyset.piece_versions import PieceVersions
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.units import BLOCK_SIZE
@@ -104,10 +105,11 @@ class LayerStack:
     Attributes:
         versions: The snapshot sequence numbers at which the chunk changed, keeping only the last change before each
             snapshot. Merging layers leaves them alone, so they identify the chunk's contents for incremental backups.
+        pieces: The same for each piece of the chunk. It is not part of `encode`.
         encoded: The cached result of `encode`. Whoever changes the stack clears it.
     """
 
-    __slots__ = ("chunk", "encoded", "layers", "origin", "versions", "volume")
+    __slots__ = ("chunk", "encoded", "layers", "origin", "pieces", "versions", "volume")
 
     def __init__(self, chunk: int, volume: int) -> None:
         self.chunk = chunk
@@ -115,6 +117,7 @@ class LayerStack:
         self.layers: list[Layer] = []
         self.origin: Origin | None = None
         self.versions: list[int] = []
+        self.pieces = PieceVersions()
         self.encoded = b""
 
     def tier_start(self, position: int, snapshots: Sequence[int]) -> int:

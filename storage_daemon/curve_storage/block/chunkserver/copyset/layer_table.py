@@ -43,6 +43,7 @@ from curve_storage.block.chunkserver.copyset.layer_stack import (
     decode_stack,
     is_layer,
 )
+from curve_storage.block.chunkserver.copyset.piece_versions import ALL_PIECES, PieceVersions, make_tag
 from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts, decode_volumes, snapshot_gone_error
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, extents, mask_of
 from curve_storage.consensus.api import Buffer
@@ -174,6 +175,23 @@ class LayerTable:
             return ALL_BLOCKS
         return blocks | stack.owned_between(older, newer)
 
+    def blocks_in_files(self, chunk: int, volume: int, view: int) -> int:
+        """Return the mask of the blocks that a view reads from files. In an ordinary file, they may be unwritten."""
+        blocks = 0
+        for _, mask in self.locate(chunk, volume, view, ALL_BLOCKS):
+            blocks |= mask
+        return blocks
+
+    def piece_tags(self, chunk: int, volume: int, snapshot: int) -> bytes:
+        """Return the tags that identify the contents of a chunk's pieces in a snapshot, or nothing if unknown."""
+        stack = self.stack(chunk, volume)
+        cuts = self.volumes[volume]
+        version = stack.version(snapshot)
+        stamp = cuts.stamp_of(version)
+        if not stamp:
+            return b""
+        return stack.pieces.list_tags(snapshot, make_tag(version, stamp), make_tag(0, cuts.stamp_of(0)))
+
     def destination(self, chunk: int, volume: int, offset: int, length: int) -> int:
         """Return the ID of the file to which a write to a range of a chunk would go now.
 
@@ -279,6 +297,7 @@ class LayerTable:
                 chunk=source, volume=request.source_volume, snapshot=request.snapshot, sn=request.sn, flatten=False
             )
             stack.versions = [request.sn]
+            stack.pieces.record(request.sn, ALL_BLOCKS)
             self._add(stack)
         return None
 
@@ -308,7 +327,7 @@ class LayerTable:
     def record_write(self, files: ChunkFiles, chunk: int, volume: int, blocks: int) -> int:
         """Change the table as for a write of `blocks`, and return the file in which the caller must store them."""
         stack = self.stack(chunk, volume)
-        position = self._prepare_change(stack)
+        position = self._prepare_change(stack, blocks)
         file = stack.layers[position].file
         self._assign(files, stack, position, blocks, data=blocks)
         return file
@@ -321,8 +340,9 @@ class LayerTable:
         stack = self.stack(chunk, volume)
         # Blocks that no file holds are zeros already. A clone takes ownership of them nevertheless, because its
         # dependency on the origin ends once it owns every block.
-        if stack.origin is not None or self.locate(chunk, volume, PRESENT, blocks):
-            position = self._prepare_change(stack)
+        held = self.blocks_in_files(chunk, volume, PRESENT) & blocks
+        if stack.origin is not None or held:
+            position = self._prepare_change(stack, held)
             self._assign(files, stack, position, blocks, data=0)
             self._add_candidate(stack)
 
@@ -389,12 +409,18 @@ class LayerTable:
                 self.candidates.pop(stack.chunk, None)
             self._by_volume.pop(volume, None)
 
-    def _prepare_change(self, stack: LayerStack) -> int:
-        """Record a change to the present view, and return the position of the layer for it, adding one if needed."""
-        sn = self.volumes[stack.volume].sn
+    def _prepare_change(self, stack: LayerStack, blocks: int) -> int:
+        """Record a change of `blocks` in the present view, and return the position of its layer, which may be new."""
+        cuts = self.volumes[stack.volume]
+        sn = cuts.sn
         snapshots = self._retained(stack)
         if stack.chunk not in self.stacks:
             self._add(stack)
+        previous = stack.versions[-1] if stack.versions else 0
+        # The stamp is missing if the writer has arrived before the cut. The pieces then stay recent.
+        if previous != sn and (stamp := cuts.stamp_of(previous)):
+            stack.pieces.settle(make_tag(previous, stamp))
+        stack.pieces.record(sn, blocks)
         stack.record_change(sn, snapshots)
         position = stack.writable(snapshots)
         if position >= 0:
@@ -486,6 +512,7 @@ class LayerTable:
         return {
             "volumes": msgspec.msgpack.encode(self.volumes),
             "stacks": [stack.encode() for stack in self.stacks.values()],
+            "pieces": [(s.pieces.recent, s.pieces.recent_since, s.pieces.tags) for s in self.stacks.values()],
             "last_file": self._last_file,
         }
 
@@ -498,8 +525,11 @@ class LayerTable:
         self._clones = {}
         self._by_volume = {}
         self.dependent_chunks = 0
-        for encoded in state.get("stacks", ()):
+        pieces = state.get("pieces")
+        for position, encoded in enumerate(state.get("stacks", ())):
             stack = decode_stack(encoded)
+            # Without a record, any piece may have changed with the chunk.
+            stack.pieces = PieceVersions(*pieces[position]) if pieces else PieceVersions(recent=ALL_PIECES)
             self._add(stack)
             self._add_candidate(stack)
         sizes = [layer.size for each in self.stacks.values() for layer in each.layers if layer.stored]
