@@ -32,14 +32,18 @@ GOAL_HOURS = 4.0
 _CHANGED_SHARE = 0.02
 _WRITE_BYTES = 256 * KiB
 _NIGHTS = 3
-_PATHS = [f"/bench-{number}" for number in range(MAX_UPLOADS)]
 
 
 class Cost(NamedTuple):
-    """What some work has taken. `writes` are the bucket's PUT requests, and `reads` all others."""
+    """What some work has taken. `writes` are the bucket's PUT requests, and `reads` all others.
+
+    `cpu_seconds` count the snapshotclone service, and `cluster_cpu_seconds` the MDS and the chunkserver.
+    """
 
     seconds: float
     cpu_seconds: float
+    cluster_cpu_seconds: float
+    transferred_bytes: float
     reads: float
     writes: float
     added_bytes: float
@@ -58,12 +62,20 @@ def _median(costs: list[Cost]) -> Cost:
     return Cost(*map(statistics.median, zip(*costs, strict=True)))
 
 
-async def _measure(rig: BackupRig, bucket: Path, gib: int, say: LogFunction) -> dict[str, Cost]:
+async def _measure(rig: BackupRig, bucket: Path, paths: list[str], gib: int, say: LogFunction) -> dict[str, Cost]:
     def read_totals() -> Cost:
         requests = rig.link.requests
         cpu_seconds = sum(LimitedProcess(pid, 1).cpu_seconds() for pid in rig.pids)
         stored = sum(path.stat().st_size for path in bucket.glob("volume-backups/*/*") if path.is_file())
-        return Cost(time.monotonic(), cpu_seconds, requests.total() - requests["PUT"], requests["PUT"], stored)
+        return Cost(
+            seconds=time.monotonic(),
+            cpu_seconds=cpu_seconds,
+            cluster_cpu_seconds=rig.read_cpu_seconds("mds") + rig.read_cpu_seconds("chunkserver"),
+            transferred_bytes=rig.read_metric("curve_snapshotclone_transferred_bytes_total"),
+            reads=requests.total() - requests["PUT"],
+            writes=requests["PUT"],
+            added_bytes=stored,
+        )
 
     async def measure(title: str, *works: Awaitable[object]) -> Cost:
         before = read_totals()
@@ -73,7 +85,7 @@ async def _measure(rig: BackupRig, bucket: Path, gib: int, say: LogFunction) -> 
         return cost
 
     async def back_up_all(name: str) -> Cost:
-        return await measure(name, *(rig.back_up(path, name) for path in _PATHS))
+        return await measure(name, *(rig.back_up(path, name) for path in paths))
 
     first = await back_up_all("first")
     rng = random.Random(1)
@@ -82,14 +94,14 @@ async def _measure(rig: BackupRig, bucket: Path, gib: int, say: LogFunction) -> 
     nights = []
     for night in range(_NIGHTS):
         idle_nights.append(await back_up_all(f"idle-{night}"))
-        for path in _PATHS:
+        for path in paths:
             offsets = rng.sample(places, round(_CHANGED_SHARE * len(places)))
             await rig.write(path, {at: make_content(f"{path} {night} {at}", _WRITE_BYTES) for at in offsets})
         nights.append(await back_up_all(f"night-{night}"))
-    restore = await measure("restore", rig.restore(f"{_PATHS[0]}@night-{_NIGHTS - 1}", "/restored", instant=True))
-    await rig.compare_and_delete("/restored", _PATHS[0])
+    restore = await measure("restore", rig.restore(f"{paths[0]}@night-{_NIGHTS - 1}", "/restored", instant=True))
+    await rig.compare_and_delete("/restored", paths[0])
 
-    groups = VOLUMES / len(_PATHS)
+    groups = VOLUMES / len(paths)
     scale = VOLUME_GIB / gib
     idle = _median(idle_nights)
     nightly = idle.plus(_median(nights).minus(idle).times(scale)).times(groups)
@@ -102,25 +114,30 @@ async def _measure(rig: BackupRig, bucket: Path, gib: int, say: LogFunction) -> 
 
 
 async def _run(directory: Path, options: argparse.Namespace, say: LogFunction) -> dict[str, Cost]:
-    async with backup_rig(directory, len(_PATHS) * options.gib * GiB, options.latency, say) as rig:
-        for path in _PATHS:
+    paths = [f"/bench-{number}" for number in range(options.volumes)]
+    async with backup_rig(directory, len(paths) * options.gib * GiB, options.latency, say) as rig:
+        for path in paths:
             await rig.create(path, options.gib * GiB)
         await rig.run_instances(options.instances)
-        return await _measure(rig, directory / "buckets" / "bucket", options.gib, say)
+        return await _measure(rig, directory / "buckets" / "bucket", paths, options.gib, say)
 
 
 def _show(costs: dict[str, Cost]) -> None:
     title = f"{VOLUMES} volumes of {VOLUME_GIB} GiB"
-    table = output.columns((title, "hours", "core hours", "GET and LIST", "PUT", "GiB added"), left=(title,))
+    table = output.columns(
+        (title, "hours", "core hours", "cluster's", "GiB moved", "GET and LIST", "PUT", "GiB added"), left=(title,)
+    )
     for name, cost in costs.items():
-        hours = (f"{seconds / 3600:,.1f}" for seconds in (cost.seconds, cost.cpu_seconds))
-        table.add_row(name, *hours, *(f"{each:,.0f}" for each in (cost.reads, cost.writes, cost.added_bytes / GiB)))
+        hours = (f"{seconds / 3600:,.1f}" for seconds in (cost.seconds, cost.cpu_seconds, cost.cluster_cpu_seconds))
+        counts = (cost.transferred_bytes / GiB, cost.reads, cost.writes, cost.added_bytes / GiB)
+        table.add_row(name, *hours, *(f"{each:,.0f}" for each in counts))
     output.console(160).print(table)
 
 
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block.backup_cost", description=__doc__)
     parser.add_argument("--gib", type=at_least(1), default=4, help="the size of each measured volume")
+    parser.add_argument("--volumes", type=at_least(1), default=MAX_UPLOADS, help="the number of measured volumes")
     parser.add_argument("--instances", type=at_least(1), default=1, help="the number of snapshotclone processes")
     parser.add_argument("--latency", type=at_least(0.0), default=0.1, help="the bucket's delay in seconds")
     parser.add_argument("--dir", type=Path, help="a directory with room for eight times a volume")

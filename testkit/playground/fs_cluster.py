@@ -48,8 +48,12 @@ def is_listening(address: str) -> bool:
 
 def read_samples(layout: PlaygroundLayout, daemon: str) -> list[Sample]:
     """Return everything that a daemon serves at /metrics."""
+    return read_samples_at(layout.address(f"{daemon}.http"))
+
+
+def read_samples_at(address: str) -> list[Sample]:
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with direct.open(f"http://{layout.address(f'{daemon}.http')}/metrics", timeout=TIMEOUT) as reply:
+    with direct.open(f"http://{address}/metrics", timeout=TIMEOUT) as reply:
         families = text_string_to_metric_families(reply.read().decode())
     return [sample for family in families for sample in family.samples]
 
