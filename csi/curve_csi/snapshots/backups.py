@@ -22,6 +22,7 @@ from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgum
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.telemetry.claims import BACKUP_FAILED
 
 _LOCATE_TIMEOUT = 25.0
 
@@ -113,7 +114,7 @@ class Backups(ABC):
             backup = await self._client.rpc.Create(request)
         elif backup.state == pb.STATE_FAILED:
             raise FailedPrecondition(
-                f"the backup has failed: {to_exception(backup.error)}",
+                f"{BACKUP_FAILED}: {to_exception(backup.error)}",
                 where=name,
                 todo="Delete the VolumeSnapshot and create another",
             )

@@ -23,6 +23,7 @@ from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import (
+    BACKUP_FAILED,
     CLAIM_LABEL,
     LOST_ANNOTATION,
     MANIFEST_LABEL,
@@ -77,7 +78,7 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
     # has since failed or been deleted. Another would hold later data than the time that the VolumeSnapshot states.
     if taken := snapshot.status.creation_time:
         raise FailedPrecondition(
-            f"the backup that began at {taken} has failed or was deleted",
+            f"{BACKUP_FAILED} or was deleted. It began at {taken}",
             where=f"{snapshot.namespace}/{snapshot.name}",
             todo="Delete the VolumeSnapshot and create another",
         )

@@ -24,6 +24,8 @@ Its value is KEY/SIZE, where KEY identifies the set and SIZE is the number of it
 MAX_SET_SIZE = 32
 WAITING_FOR_SET = "waiting for the other VolumeSnapshots that are taken at the same instant"
 """Kubernetes shows this as the error of a VolumeSnapshot until that is ready, although nothing has failed."""
+BACKUP_FAILED = "the backup has failed"
+"""Part of the error of a VolumeSnapshot that can never become ready. A schedule replaces such a one."""
 LOST_ANNOTATION = "csi.curve.io/lost-bytes"
 """Marks the VolumeSnapshot of a damaged backup, with the byte ranges that could not be read from its PVC."""
 NOT_PRIMARY = "this site is not the primary of"

@@ -29,7 +29,7 @@ from curve_operator.controllers.snapshot_schedule.retention import (
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
 from curve_storage.errors import InvalidArgument
 from curve_storage.model.snapshot_space import LIMIT_REACHED
-from curve_storage.telemetry.claims import SET_ANNOTATION, WAITING_FOR_SET
+from curve_storage.telemetry.claims import BACKUP_FAILED, SET_ANNOTATION, WAITING_FOR_SET
 from tests.support.fake_api_server import FakeApiServer
 from tests.support.kube_objects import decoded
 from tests.support.loop_steps import count_per_step
@@ -97,6 +97,20 @@ def test_failures_are_reported_and_replaced_without_displacing_ready_snapshots()
     result = planned(6, 5, taken(2), taken(3), taken(4, error="old"), taken(5, error="the bucket is full"))
     assert (created(result), result.delete, result.status.phase) == ([("a", night(6))], ["a4"], "Failing")
     assert result.status.message == "VolumeSnapshot a5 is not ready: the bucket is full"
+
+
+def test_backup_that_has_failed_is_replaced_in_its_run_but_not_at_once() -> None:
+    name = "daily-a-20270105-0000-ffffffffff"
+    failed = replace(taken(5, error=f"{BACKUP_FAILED}: no progress"), name=name, taken=night(5), set_key="key/2")
+    assert not planned(5, 5, replace(failed, created="2027-01-05T11:31:00Z")).create
+    assert not planned(5, 5, replace(failed, error="the backup is waiting")).create
+    result = planned(5, 5, taken(4), failed)
+    (second,) = (replace(parse_snapshot(each), created=night(5)) for each in decoded(result.create))
+    assert (second.run, second.set_key, result.delete) == (night(5), "key/2", [])
+
+    result = planned(5, 5, taken(4), failed, second)
+    assert (result.create, result.delete) == ([], [name])
+    assert planned(5, 5, taken(4), failed, replace(second, ready=True)).status.last_successful_time == night(5)
 
 
 @pytest.mark.parametrize(

@@ -102,7 +102,7 @@ def _plan_run(
     due: datetime,
     ages: Ages,
 ) -> tuple[ScheduleStatus, list[Manifest]]:
-    """Start a scheduled run, or else a requested one, or else record that the last run has succeeded.
+    """Start a scheduled run, or else a requested one, or else complete the last run or record its success.
 
     `newest` has the newest VolumeSnapshot of each selected PVC. Return the status and the VolumeSnapshots to create.
     """
@@ -126,7 +126,7 @@ def _plan_run(
     if observed.claims and sum(each.ready and each.run == last_run for each in newest) == len(observed.claims):
         succeeded = {"last_successful_time": last_run, "completed_request": status.started_request}
         return status.model_copy(update=succeeded), []
-    return status, []
+    return status, runs.replace_failed(resource, observed.claims, newest, ages.now)
 
 
 def _find_start(resource: CurveSnapshotSchedule, observed: Observed) -> str:

@@ -18,7 +18,7 @@ from datetime import datetime, timedelta
 from curve_kube.objects.snapshots import VolumeSnapshot
 from curve_operator import names
 from curve_storage.model.snapshot_space import LIMIT_REACHED
-from curve_storage.telemetry.claims import LOST_ANNOTATION, SET_ANNOTATION, WAITING_FOR_SET
+from curve_storage.telemetry.claims import BACKUP_FAILED, LOST_ANNOTATION, SET_ANNOTATION, WAITING_FOR_SET
 
 ANNOTATION_RUN = f"{names.GROUP}/scheduled-at"
 ANNOTATION_VOLUME = f"{names.GROUP}/persistent-volume"
@@ -80,6 +80,11 @@ class ScheduledSnapshot:
     content: str = ""
     lost: str = ""
     made_room: MadeRoom | None = field(default=None, compare=False)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it is a backup that can never become ready. After any other error, a retry may succeed."""
+        return BACKUP_FAILED in self.error
 
 
 @dataclass(frozen=True)
@@ -157,14 +162,14 @@ def find_surplus(history: Sequence[ScheduledSnapshot], keep: int) -> list[Schedu
     """Return the snapshots of one volume that can be deleted: ready ones beyond the newest `keep`, and failed ones.
 
     `history` is ordered oldest first. Failed snapshots do not count towards `keep`, which is at least 1. The newest
-    snapshot is never returned, and neither is the newest intact one, or a failed backup that may be uploading again.
+    snapshot is never returned, and neither is the newest intact one, or a backup that may be uploading again.
     """
     ready = [each for each in history if each.ready]
     # These are the snapshots after the last ready one. One with `taken` has begun to upload.
     newer = history[history.index(ready[-1]) + 1 :] if ready else history
     # Kubernetes clears an error only when the snapshot becomes ready, so the oldest unfinished backup may be uploading
     # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
-    uploading = next((each for each in newer if each.taken), None)
+    uploading = next((each for each in newer if each.taken and not each.has_failed), None)
     last_intact = next((each for each in reversed(ready) if not each.lost), None)
     surplus = [each for each in ready[:-keep] if each != last_intact]
     return surplus + [each for each in history[:-1] if each.error and each != uploading]

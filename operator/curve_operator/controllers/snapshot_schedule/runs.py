@@ -14,7 +14,7 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from curve_kube.objects.custom import CurveSnapshotSchedule
 from curve_kube.objects.meta import Manifest
@@ -23,6 +23,9 @@ from curve_operator.controllers.snapshot_schedule import retention
 from curve_operator.controllers.snapshot_schedule.observed import LABEL_SCHEDULE, Claim, Observed
 from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot, timestamp
 from curve_storage.telemetry.claims import MAX_SET_SIZE, SET_ANNOTATION
+
+REPLACEMENT_INTERVAL = timedelta(minutes=30)
+"""The least time between two attempts to back up a PVC in one run."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,25 @@ def start_requested_run(
     run_time = min((each.run for each in existing.values()), default=timestamp(now))
     missing = sorted(claim for claim in observed.claims if claim not in existing)
     return Run(run_time, _build_snapshots(schedule, missing, existing, key=key, run_time=run_time, name_time=now))
+
+
+def replace_failed(
+    schedule: CurveSnapshotSchedule, claims: Iterable[Claim], newest: Iterable[ScheduledSnapshot], now: datetime
+) -> list[Manifest]:
+    """Return a new VolumeSnapshot for each PVC whose `newest` backup has failed, as after a long outage of the bucket.
+
+    It belongs to the same run and set, so the schedule reports it if the PVCs were not captured at one instant.
+    """
+    by_volume = {claim.volume: claim for claim in claims}
+    manifests = []
+    for failed in newest:
+        if failed.has_failed and failed.created <= timestamp(now - REPLACEMENT_INTERVAL):
+            # With this time in its name, it sorts after the failed one, and every attempt chooses the same name.
+            name_time = datetime.fromisoformat(failed.created) + REPLACEMENT_INTERVAL
+            suffix = f"{name_time:%Y%m%d-%H%M}-{_digest(schedule.name, failed.volume, failed.name)}"
+            claim = by_volume[failed.volume]
+            manifests.append(_manifest(schedule, claim, suffix=suffix, run=failed.run, set_key=failed.set_key))
+    return manifests
 
 
 def _find_existing(
