@@ -41,6 +41,7 @@ class Volume:
 
     def __init__(self, number: int = 1) -> None:
         self.number = number
+        self.bad_blocks: set[int] = set()
         self.blocks: dict[int, bytes] = {}
         self.stamps: dict[int, bytes] = {}
         self.tags: dict[int, bytes] = {}
@@ -68,6 +69,8 @@ class Volume:
 
     async def read(self, offset: int, length: int) -> bytes:
         self.read_bytes += length
+        if any(offset <= block * BLOCK_SIZE < offset + length for block in self.bad_blocks):
+            raise Corruption("no replica is intact")
         return self._get(offset, length)
 
     async def estimate_chunks(self) -> AsyncIterator[ChunkChange]:

@@ -56,6 +56,36 @@ async def test_vanished_backups_are_damage_and_keep_their_data_until_they_are_ba
     assert await service.restores_to(second, volume.pieces())
 
 
+@pytest.mark.parametrize("ending", ["put back", "deleted", "cluster lost"])
+async def test_collector_of_another_cluster_keeps_the_data_of_vanished_backups(ending: str) -> None:
+    service = Service()
+    volume = Volume()
+    backups = await two_backups(service, volume)
+    standby = Service(service.bucket, cluster_id="standby")
+    packs = service.bucket.names("/pack-")
+    indexes = {name: service.bucket.objects.pop(name) for name in service.bucket.names("index/")}
+    await check_backups(service.context)
+    for day in range(40):
+        await standby.collect(2 if day == 0 else 1)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(service.context.clock, "wall", lambda day=day: day * 86400.0)
+            await service.collect()
+    assert service.bucket.names("/pack-") == packs
+
+    if ending == "put back":
+        service.bucket.objects |= indexes
+        await service.collect(2)
+        assert await service.restores_to(backups[1], volume.pieces()) and not service.bucket.names("/missing-")
+    elif ending == "deleted":
+        for each in backups:
+            await service.delete(each)
+        await service.collect(2)
+        assert not service.bucket.names("/pack-")
+    else:
+        await standby.collect(32)
+        assert not service.bucket.names("/pack-")
+
+
 async def test_deleting_a_vanished_backup_accepts_its_loss() -> None:
     service = Service()
     first, second = await two_backups(service, Volume())

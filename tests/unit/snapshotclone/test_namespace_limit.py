@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
-from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.store.format import PIECE_BYTES, BackupHeader
 from curve_storage.snapshotclone.tasks.namespace_limit import NamespaceLimit
@@ -26,6 +26,7 @@ class Tenant:
         self.now = 0.0
         self.existing: set[int] = set()
         self.backups: dict[str, BackupHeader] = {}
+        self.in_use = ""
         context = self.service.context
         context.clock.wall = context.clock.monotonic = lambda: self.now
         context.get_volume = self._get_volume
@@ -36,10 +37,11 @@ class Tenant:
             raise NotFound("there is no such volume")
         return mds_pb2.Volume(size=PIECE_BYTES)
 
-    async def back_up(self, number: int, uid: str = "first") -> BackupHeader:
+    async def back_up(self, number: int, uid: str = "first", *, has_bad_block: bool = False) -> BackupHeader:
         self.existing.add(number)
         volume = Volume(number)
         volume.fill(0, length=PIECE_BYTES)
+        volume.bad_blocks = {0} if has_bad_block else set()
         run = self.service.begin(volume)
         del self.service.table.tasks[run.task.id]
         labels = {NAMESPACE_LABEL: "shop", NAMESPACE_UID_LABEL: uid}
@@ -51,6 +53,8 @@ class Tenant:
         return source
 
     async def delete(self, backup_id: str) -> None:
+        if backup_id == self.in_use:
+            raise InUse("a restore task is reading it")
         await self.service.delete(self.backups.pop(backup_id))
 
     async def fill(self, number: int) -> set[str]:
@@ -106,6 +110,30 @@ async def test_backups_that_nobody_deletes_stop_growing_but_the_newest_stays() -
     tenant.existing.clear()
     await tenant.pass_day()
     assert tenant.backups.keys() == manual and not tenant.is_over_limit()
+
+
+@pytest.mark.medium
+async def test_last_intact_backup_stays_while_all_later_ones_are_damaged() -> None:
+    tenant = Tenant()
+    manual = await tenant.fill(1)
+    await tenant.pass_day()
+    intact = await tenant.back_up(1)
+    for _ in range(35):
+        await tenant.pass_day()
+        await tenant.back_up(1, has_bad_block=True)
+    assert intact.id in tenant.backups and len(tenant.backups) == len(manual) + 31
+
+
+@pytest.mark.medium
+async def test_backup_that_is_being_restored_does_not_keep_later_ones_from_expiring() -> None:
+    tenant = Tenant()
+    manual = await tenant.fill(1)
+    await tenant.pass_day()
+    tenant.in_use = (await tenant.back_up(1)).id
+    for _ in range(35):
+        await tenant.pass_day()
+        await tenant.back_up(1)
+    assert tenant.is_over_limit() and len(tenant.backups) == len(manual) + 31
 
 
 async def test_replacing_pvcs_gains_no_backups() -> None:

@@ -268,6 +268,17 @@ async def test_overwritten_volume_does_not_keep_mostly_unused_packs(
     assert await service.restores_to(backup, volume.pieces())
 
 
+async def test_mostly_unused_pack_is_kept_if_it_has_the_only_intact_copy_of_a_block() -> None:
+    service = Service()
+    volume = Volume()
+    volume.fill(*range(0, 8 * CHUNK, CHUNK))
+    await service.back_up(volume)
+    volume.fill(*range(CHUNK, 8 * CHUNK, CHUNK))
+    volume.bad_blocks = {0}
+    backup = await service.back_up(volume)
+    assert not backup.lost_ranges and await service.restores_to(backup, volume.pieces())
+
+
 async def test_many_packs_are_compared_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The event loop must stay free to renew the service's lease."""
     packs = {format.DATA_PACK + number.to_bytes(16): 1 for number in range(6 * ITEMS_PER_STEP)}

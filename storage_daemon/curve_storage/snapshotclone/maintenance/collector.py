@@ -35,12 +35,12 @@ from curve_storage.aio.backoff import Backoff
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.repeat import idle, repeat
 from curve_storage.errors import CurveError, NotFound, NotLeader
-from curve_storage.snapshotclone.maintenance.missing_backups import check_backups
+from curve_storage.snapshotclone.maintenance.missing_backups import check_backups, warn_other_clusters
 from curve_storage.snapshotclone.maintenance.series import Series, read_series
 from curve_storage.snapshotclone.maintenance.verifier import Arc, verify_series
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store import format
-from curve_storage.snapshotclone.store.repository import DAMAGED, DELETED, HOLD, MARKS, UNREADABLE
+from curve_storage.snapshotclone.store.repository import DAMAGED, DELETED, HOLD, MARKS, MISSING, UNREADABLE
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import MiB
 
@@ -95,7 +95,7 @@ class Marks(msgspec.Struct, frozen=True):
     Attributes:
         unused: The names of the objects that no complete backup and no running backup of this cluster uses.
         fingerprint: A hash of the names and sizes of everything that backups have written.
-        ages: For each hold, renewal and deletion notice, the seconds that the passes have counted since they saw it.
+        ages: For each hold, renewal, notice and warning, the seconds that the passes have counted since they saw it.
     """
 
     unused: list[str]
@@ -132,12 +132,14 @@ class _Sweeper:
         earlier = await self._read_marks(series, state.previous)
         interval = self._context.config.collector_interval
         # The notice of a deletion is for the cluster that made the backup. If that is this one, it has just been read.
-        aging = (HOLD,) if is_own else (HOLD, DELETED)
+        # The warning of a missing backup is for all other clusters.
+        aging = (HOLD,) if is_own else (HOLD, DELETED, MISSING)
         ages = {name: 0.0 async for name in cooperatively(series.objects) if name.startswith(aging)}
         ages |= {name: age + interval for name, age in (earlier.ages if earlier else {}).items() if name in ages}
         recent = [name for name, age in ages.items() if age < ABANDONED_SECONDS]
         notices = [name for name in recent if name.startswith(DELETED)]
-        unused = await series.list_unused(keep=recent_marks + notices, recent=recent)
+        has_missing = any(name.startswith(MISSING) for name in recent)
+        unused = [] if has_missing else await series.list_unused(keep=recent_marks + notices, recent=recent)
         now = Marks(unused, await _fingerprint(series.objects), ages)
         garbage = deletable(earlier, now, is_own=is_own) if earlier else set()
         if garbage:
@@ -252,6 +254,8 @@ class Collector:
         # This rebuilds records that were lost with etcd. A backup that has just been deleted is no longer known.
         own = [each for each in series.headers if each.cluster_id == cluster_id and each.id in self._repository.known]
         await self._context.records.record_pass(series_id, own, sum(objects.values()))
+        if series.has_missing:
+            await warn_other_clusters(self._context, series_id)
         failure = series.unreadable
         if series.is_usage_known:
             try:
@@ -292,6 +296,6 @@ async def _fingerprint(objects: Mapping[str, int]) -> bytes:
     total = 0
     async for name, size in cooperatively(objects.items()):
         # These are name prefixes. A DAMAGED object records that the verification has found a pack damaged.
-        if not name.startswith((MARKS, DAMAGED, DELETED, HOLD)):
+        if not name.startswith((MARKS, DAMAGED, DELETED, HOLD, MISSING)):
             total ^= int.from_bytes(hashlib.sha256(f"{name} {size}".encode()).digest())
     return total.to_bytes(32)

@@ -3,18 +3,22 @@
 `backup_records` says which backups should exist. Another cluster that shares the store may delete one on purpose, so
 every deletion leaves a *notice* there, which nobody can forge without the keyring. A recorded backup that has neither
 an index nor a notice is *missing*. It counts as damage until its index is back, or until a user deletes it.
+
+Other clusters lack those records, and would take its data for unused. A daily *warning* in its series stops them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 
-from curve_storage.errors import Corruption
+from curve_storage.errors import Corruption, CurveError
 from curve_storage.snapshotclone.steps.context import TermContext
-from curve_storage.snapshotclone.store.repository import report_damage
+from curve_storage.snapshotclone.store.repository import MISSING, report_damage
 
 CHECK_SECONDS = 900.0
+_WARNING_SECONDS = 86400
 
 
 def missing_error(where: str, backup_id: str) -> Corruption:
@@ -40,9 +44,18 @@ async def check_backups(context: TermContext) -> None:
         missing = known_missing | absent
         for series, record in records.items():
             if (ids := missing & record.ids) != record.missing.keys():
+                if ids:
+                    await warn_other_clusters(context, series)
                 await context.records.set_missing(series, ids, int(context.clock.wall() * 1000))
             if ids:
                 report_damage(missing_error(repository.where, min(ids)))
+
+
+async def warn_other_clusters(context: TermContext, series: str) -> None:
+    """Keep the collectors of other clusters from deleting the data of a series, of which a backup has vanished."""
+    # A store that refuses writes must not keep the loss from being reported. Each pass of the collector tries again.
+    with suppress(CurveError):
+        await context.repository.write_object(series, f"{MISSING}{int(context.clock.wall() // _WARNING_SECONDS)}", b"")
 
 
 async def _select_missing(context: TermContext, backup_ids: Iterable[str]) -> set[str]:

@@ -65,7 +65,10 @@ async def _upload_new_backup(source: Source, run: TaskRun) -> Index:
     if retired_packs:
         # If the second pass is interrupted, the next attempt need not repeat the first.
         await uploader.write_checkpoint()
-        index = await _repack(source, run, index, retired_packs)
+        repacked = await _repack(source, run, index, retired_packs)
+        # A block may have gone bad since an earlier backup has read it. Its old pack then has the only intact copy.
+        if repacked.header.lost_ranges == index.header.lost_ranges:
+            index = repacked
 
     # A store can accept an object and then lose it. The index must not promise data that is missing.
     if await run.with_retries(_find_unusable_packs, run, index):

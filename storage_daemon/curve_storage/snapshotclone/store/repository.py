@@ -68,9 +68,12 @@ HOLD: Final = "restore-"
 """The start of the name of a restore's hold. The name of each of its renewals adds a dash and a number."""
 DELETED: Final = "deleted-"
 """The start of the name of the notice that a backup was deleted on purpose."""
+MISSING: Final = "missing-"
+"""The start of the name of the warning that a backup of the series has vanished. The number of the day follows."""
 _CHECKPOINT: Final = "checkpoint-"
 _OBJECT: Final = re.compile(
     r"(damaged-)?(pack|list)-[0-9a-f]{32}|(checkpoint|deleted|marks)-[0-9a-f]{16}|restore-[0-9a-f]{32}(-[0-9]+)?"
+    r"|missing-[0-9]+"
 )
 _SERIES_DIRECTORY: Final = re.compile(r"data-([0-9a-f]{16})/")
 _DELETE_BATCH: Final = 500

@@ -8,15 +8,16 @@ namespace that is over its limit therefore still gets one backup of each PVC a d
 
 - Those of one day are together no larger than the existing PVCs, so replacing PVCs gains nothing.
 - Each is deleted once the namespace has stayed over its limit for EXCESS_SECONDS, unless it is the newest backup of an
-  existing PVC. A schedule with the default retention has deleted it long before.
+  existing PVC, or its newest intact one. A schedule with the default retention has deleted it long before.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from curve_storage.aio.repeat import repeat
-from curve_storage.errors import CurveError, FailedPrecondition, NotFound
+from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.proto import mds_pb2
@@ -53,6 +54,12 @@ def _tenant_of(header: BackupHeader) -> tuple[str, str]:
 
 def _count_bytes(records: Iterable[SeriesRecord]) -> int:
     return sum(each.stored_bytes + _INDEX_BYTES * len(each.ids) for each in records)
+
+
+def _find_last_intact(record: SeriesRecord) -> str | None:
+    """Return the ID of the newest backup that has not vanished, and that lacks no bad blocks of its volume."""
+    intact = (each for each in reversed(record.list_headers()) if not (each.lost_ranges or each.id in record.missing))
+    return next((each.id for each in intact), None)
 
 
 class NamespaceLimit(ScrapeCollector):
@@ -143,10 +150,14 @@ class NamespaceLimit(ScrapeCollector):
         for series, newest in volumes.items():
             # Once the namespace is within its limit, its excess backups are ordinary ones.
             ages = await self._context.records.age_excess(series, seconds if is_over else None)
-            for backup_id, age in ages.items():
-                if age >= EXCESS_SECONDS and not (backup_id == newest.id and await self._get_size(series, newest)):
-                    log.warning("deleting a backup that exceeds the limit of its namespace", backup=backup_id)
+            expired = {backup_id for backup_id, age in ages.items() if age >= EXCESS_SECONDS}
+            if expired and await self._get_size(series, newest):
+                expired -= {newest.id, _find_last_intact(records[series])}
+            for backup_id in sorted(expired):
+                # A restore can take very long, and the next check tries again.
+                with suppress(InUse):
                     await self._delete_backup(backup_id)
+                    log.warning("deleting a backup that exceeds the limit of its namespace", backup=backup_id)
         return is_over and any([await self._get_size(key, each) for key, each in volumes.items()])
 
     def samples(self) -> Iterator[Sample]:
