@@ -83,6 +83,8 @@ class World:
         """Whether each node of the random workload reads from the chunkserver that has the same number."""
         self.master_keys: Keyring | None = None
         """The contents of the keyring's file. If it is set before the start, the clients encrypt their volumes."""
+        self.mds_settings: dict[str, Any] = {}
+        """Further fields of the MDS's configuration."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
         self.violation: Violation | None = None
@@ -253,6 +255,7 @@ class MdsMachine:
             copysets_per_segment=CHUNKS_PER_SEGMENT,
             copysets_per_chunkserver=3,
             schedulers=model.SchedulersConfig(interval=1.0, transfer_timeout=5.0, change_timeout=40.0, cooling=2.0),
+            **process.world.mds_settings,
         )
         self.daemon = build_module("mds.daemon", previous=self.previous_build).MdsDaemon(config, process)
         return self.daemon.run()  # type: ignore[no-any-return]

@@ -306,6 +306,21 @@ async def test_damage_fails_only_its_own_range_until_the_loss_is_accepted(admin:
 
 
 @simulated
+async def test_damaged_restore_reaches_the_progress_at_which_a_replication_takes_it(admin: Administrator) -> None:
+    service, _, task = await paused_restore(admin)
+    service.store.objects |= {name: bytes(len(service.store.objects[name])) for name in service.names("pack")}
+    # The background copy then finds nothing to do in the last segment.
+    volume = await admin.open("/new")
+    await volume.discard(GiB, GiB)
+    await volume.close()
+    await service.runner.redirect(task.id)
+    service.store.away = False
+    await admin.until("the copy ends", lambda: "damaged" in str(service.runner.get_error(service.runner.get(task.id))))
+    await asyncio.sleep(instant_restore.REPORT_SECONDS + 1)
+    assert (await describe(admin)).restore.percent == 99
+
+
+@simulated
 async def test_damage_is_reported_at_once_and_until_it_is_repaired(admin: Administrator) -> None:
     service = await BackupService.start(admin)
     await admin.create("/v", "abcd")

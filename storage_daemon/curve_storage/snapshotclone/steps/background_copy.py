@@ -93,6 +93,8 @@ class BackgroundCopy:
                 has_copied = True
                 loss = await self._copy_segment(segment, masks)
                 first_loss = first_loss or loss
+            # Reads and writes may have left nothing to copy. A restore with lost pieces must still reach its end.
+            await self._advance_to((segment + 1) * SEGMENT_SIZE)
         if first_loss is not None:
             raise self._restorer.loss_error(first_loss)
         return has_copied

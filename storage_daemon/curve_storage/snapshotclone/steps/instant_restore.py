@@ -16,6 +16,8 @@ from __future__ import annotations
 import asyncio
 
 from curve_storage.aio.tasks import TaskSet
+from curve_storage.block.client.restore_writer import RestoreWriter
+from curve_storage.block.client.split import split_range
 from curve_storage.errors import (
     Cancelled,
     Corruption,
@@ -28,13 +30,14 @@ from curve_storage.proto import backups_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.steps import volume_steps
 from curve_storage.snapshotclone.steps.background_copy import BackgroundCopy
+from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS
 from curve_storage.snapshotclone.steps.on_demand_fetch import Fetcher
 from curve_storage.snapshotclone.steps.piece_restorer import PieceRestorer
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.format import VOLUME_PAGE_BYTES
 from curve_storage.telemetry import logs
-from curve_storage.units import SEGMENT_SIZE
+from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 REPORT_SECONDS = 5.0
 _UNCHANGED_REPORT_SECONDS = 30.0
@@ -73,14 +76,27 @@ async def create_staged(run: TaskRun) -> None:
 async def _begin(run: TaskRun, volume: mds_pb2.CreateVolumeRequest, reader: BackupReader) -> None:
     task = run.task
     # Only the segments in which the backup has data are allocated and must be filled.
-    bitmap = _encode_segments({page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages})
+    segments = {page.key * VOLUME_PAGE_BYTES // SEGMENT_SIZE for page in reader.index.pages}
+    bitmap = _encode_segments(segments)
     try:
         request = pb.BeginRestoreRequest(volume=volume, task=task.id, backup=task.source.id, segments=bitmap)
         reply = await run.context.mds.restores.Begin(request)
     # A task would wait for space after PoolFull. Fail it instead, so that the caller sees the error.
     except PoolFull as error:
         raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
+    if reply.volume.size % SEGMENT_SIZE and reply.volume.size // SEGMENT_SIZE in segments:
+        await _clear_rest_of_segment(run, reply.volume)
     await run.save(volume_id=reply.volume.id, total_bytes=sum(page.size for page in reader.index.pages))
+
+
+async def _clear_rest_of_segment(run: TaskRun, volume: mds_pb2.Volume) -> None:
+    """Restore the blocks beyond a volume's end as zeros. Its snapshots would list them as data that cannot be read."""
+    writer = RestoreWriter(run.context.cluster, volume.id, IO_TIMEOUT_SECONDS)
+    try:
+        for offset, length in split_range(volume.size, -volume.size % SEGMENT_SIZE, CHUNK_SIZE):
+            await writer.fill_zeros(offset, length)
+    finally:
+        await writer.close()
 
 
 def _encode_segments(indexes: set[int]) -> bytes:
