@@ -34,6 +34,7 @@ BATCHED_APPENDS = "batches for the slower follower"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 INSTANT_RESTORE = "instant restore"
 RESTORE_INDEPENDENCE = "restores from a changing bucket"
+MONTH = "a month of backups"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
 
@@ -95,6 +96,7 @@ def all_mutations() -> list[Mutation]:
         maintenance,
         nearest_reads,
         object_servers,
+        protection,
         shared_volumes,
         snapshot_operations,
         storage,
@@ -104,5 +106,5 @@ def all_mutations() -> list[Mutation]:
 
     assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore and nearest_reads
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations and external_payloads
-    assert write_tickets and batched_appends
+    assert write_tickets and batched_appends and protection
     return MUTATIONS

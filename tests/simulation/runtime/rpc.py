@@ -107,6 +107,12 @@ class SimChannel:
         self._rpc: Rpc = RUNNING.process.world.rpc
         self._address = address
 
+    async def __aenter__(self) -> SimChannel:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
     def unary_unary(
         self, method: str, request_serializer: Any = None, response_deserializer: Any = None, **_: Any
     ) -> Callable[..., Any]:

@@ -23,6 +23,7 @@ from tests.simulation.mutations.registry import (
     LAYERED_PAYLOADS,
     LAYERS,
     LOG,
+    MONTH,
     NEAREST_READS,
     OBJECTS,
     OPEN_FILES,
@@ -37,6 +38,7 @@ from tests.simulation.mutations.registry import (
 )
 from tests.simulation.raft import cluster
 from tests.simulation.scenarios import (
+    test_backup_month,
     test_batched_appends,
     test_external_payloads,
     test_full_file_system,
@@ -119,6 +121,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_instant_restore.CHECKS[focus]()
     elif kind == RESTORE_INDEPENDENCE:
         test_restore_independence.CHECKS[focus]()
+    elif kind == MONTH:
+        test_backup_month.CHECKS[focus]()
     elif kind == FULL:
         test_full_file_system.test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints()
     else:
