@@ -68,7 +68,7 @@ def negotiate(
     parameters = SessionParameters(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
     # The fields are major, minor, max_readahead, flags, max_background, congestion_threshold, max_write, time_gran,
     # max_pages, map_alignment, flags2 and max_stack_depth.
-    # The kernel reads ahead by the smaller of MAX_WRITE and the mount's own setting.
+    # The kernel reads ahead by the smaller of MAX_WRITE and its setting for the mount, which is 128 KiB by default.
     body = abi.INIT_OUT.pack(
         abi.MAJOR, parameters.minor, MAX_WRITE, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,
         MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, 0,

@@ -5,12 +5,10 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from curve_storage.errors import CurveError, FailedPrecondition, InUse, NotFound
 from curve_storage.fuse.handshake import MAX_WRITE
-from curve_storage.units import KiB
 
 FILESYSTEM_TYPE = "fuse.curve"
 """The file system type of a block volume's mount."""
@@ -50,15 +48,6 @@ def mount_shared(descriptor: int, target: Path, source: str, *, read_only: bool)
     """
     flags = _MS_NOSUID | _MS_NODEV | _MS_NOATIME | (_MS_RDONLY if read_only else 0)
     _mount(descriptor, target, source, SHARED_TYPE, flags, ",allow_other")
-
-
-def widen_read_ahead(device: tuple[int, int]) -> None:
-    """Let the kernel read ahead by a whole request, instead of 128 KiB, on the mount with this device number.
-
-    Call it before INIT is answered. It has no effect if /sys is read-only.
-    """
-    with suppress(OSError):
-        Path("/sys/class/bdi/{}:{}/read_ahead_kb".format(*device)).write_text(str(MAX_WRITE // KiB))
 
 
 def _mount(descriptor: int, target: Path, source: str, kind: str, flags: int, extra_options: str) -> None:

@@ -115,8 +115,6 @@ class FileMount(SupervisedProcess):
                 await asyncio.to_thread(
                     mount.mount_shared, descriptor, self._mount_point, self._source, read_only=self.state.read_only
                 )
-                for entry in self.find_mounts():
-                    mount.widen_read_ahead(entry.device)
                 await self._keeper.store(self._keeper_key, self._keeper_blob(), descriptor)
                 self.process = self._spawn(descriptor, takeover=False)
             finally:

@@ -114,7 +114,8 @@ async def test_whole_files_are_expected_again_after_enough_reads(node: Node) -> 
     abandoned = node.open(GiB)
     await node.read_at(abandoned, [0, MiB])
     node.downloads.cancel(abandoned.ino)
-    for expected in (0, 6 * MiB):
+    # The first reader gets only the window of any sequence: a third of 2 MiB, rounded down.
+    for expected in (512 * KiB, 6 * MiB):
         file = node.open(80 * MiB)
         node.requests.clear()
         await node.read_at(file, [0, MiB])

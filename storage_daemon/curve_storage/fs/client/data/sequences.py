@@ -13,11 +13,11 @@ from __future__ import annotations
 from typing import Final
 
 from curve_storage.fs.protocol.model import OBJECT_SIZE
-from curve_storage.units import MiB
+from curve_storage.units import KiB
 
 MAX_WINDOW: Final = 5 * OBJECT_SIZE
 """The largest window in bytes. It always includes at least four whole objects."""
-_MIN_WINDOW: Final = MiB
+_MIN_WINDOW: Final = 256 * KiB
 """The smallest read-ahead window in bytes, unless the program is expected to read the whole file."""
 _BYTES_READ_PER_WINDOW_BYTE: Final = 3
 _WHOLE_FILE_FACTOR: Final = 4
