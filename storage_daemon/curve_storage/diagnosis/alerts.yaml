@@ -432,8 +432,10 @@ CurveBackupLimitReached:
   for: 1h
   severity: warning
   summary: A namespace uses too much of the backup target.
-  meaning: Its backups take more than `namespace_limit` times the size of its PVCs, by default ten times.
-  impact: Each of its PVCs gets only one backup a day, which is deleted after 30 days at the latest.
+  meaning: The backups of a namespace take more than `namespace_limit` times the size of its PVCs, by default ten times.
+  impact: >-
+    Each of its PVCs gets only one backup a day. If the namespace stays over the limit, each of those backups is deleted
+    after 30 days, unless it is the newest one of an existing PVC.
   diagnosis: "`curve backup list --label csi.namespace=NAMESPACE` shows its backups."
   remedy: Delete backups that are not needed, or [raise the limit](../how-to/manage-backups.md#limit-each-namespace).
 
