@@ -24,7 +24,7 @@ from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, FailedPrecondition
 
 app = typer.Typer(help="Create and change the keyring. `key list` runs in the pod.")
-# An encrypted default file system needs its keyring before Curve is installed, so this one needs no cluster.
+# An encrypted default file system needs its keyring before Curve is installed, so `generate` needs no cluster.
 app.command()(key_generation.generate)
 
 

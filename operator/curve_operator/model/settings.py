@@ -161,7 +161,7 @@ class SnapshotCloneSettings:
         credentials_secret: The Secret with the S3 credentials for the backup target.
         keys_secret: The Secret with the keyring that encrypts data and backups.
         metadata: The settings of the metadata backups.
-        bytes_per_second: The limit on the data that all tasks together transfer.
+        bytes_per_second: The limit on the data that each pod transfers.
         users_secret: The Secret with the users of the REST API, which is served only if this is set.
         account: The ServiceAccount of its pods.
     """

@@ -1,9 +1,9 @@
 """The keyring, which holds the master keys of all encryption at rest. `curve_storage.crypto.encryption` uses them.
 
+It is unrelated to `wire.token.Keyring`, whose keys sign access tokens.
+
 A *fingerprint* is a public value that identifies a key. A new key is named by it, so that keys which two clusters have
 created never have the same name.
-
-It is unrelated to `wire.token.Keyring`, whose keys sign access tokens.
 """
 
 from __future__ import annotations

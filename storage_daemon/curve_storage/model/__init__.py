@@ -6,6 +6,7 @@
 - `feature_level`: the features that all daemons of a cluster support.
 - `health_codes`: the health reasons that clients of the MDS treat specially.
 - `holder`: the node or component to which a volume is attached.
+- `lost_ranges`: the parts of a volume that could not be read from any replica.
 - `pool_names`: the names of pools, including local ones.
 - `snapshot_space`: the limits on snapshots and on the trash.
 - `standby`: how a replication keeps nodes away from its standby volumes.

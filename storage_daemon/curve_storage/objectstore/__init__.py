@@ -9,6 +9,8 @@ the name of a store and opens it. There are three implementations:
 - `objectserver_client` for Curve's own object server, which speaks `protocol`, with `direct_reader`,
   `direct_writer` and `direct_access` for the data that bypasses it.
 
+`s3_versions` is not an implementation. It reads the earlier versions of objects, for `curve backup recover`.
+
 Every implementation raises NotFound only if the object is really missing. A store that is merely unreachable raises
 Unavailable, so that an outage is never mistaken for data loss.
 """

@@ -269,8 +269,8 @@ class ReplicatedVolume(_message.Message):
     IS_KEY_MISSING_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     description: _builtins.str
-    """At a standby, `key` and `description` come from the backup store. Without a keyring, whoever can write to that
-    store controls them, so validate them. After a loss of etcd, descriptions are empty until they are sent again.
+    """At a standby, `key` and `description` come from the other site, which may be faulty or
+    compromised, so validate them. After a loss of etcd, descriptions are empty until they are sent again.
     """
     volume_id: _builtins.int
     path: _builtins.str

@@ -212,7 +212,7 @@ class CreateRequest(_message.Message):
     """Fail if another volume has a snapshot with this name. Implied for a group."""
     skip_flush: _builtins.bool
     for_backup: _builtins.bool
-    """It is deleted when its backup ends, and is taken even at the limit on held space."""
+    """It is deleted when its backup ends, and so is normally exempt from the limits."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_mds_pb2.VolumeRef]: ...
     @_builtins.property

@@ -1,4 +1,4 @@
-"""One instance of the snapshotclone service. It runs the tasks if it leads the election, and otherwise helps.
+"""One instance of the snapshotclone service. It runs the tasks if it leads the election, or else transfers their data.
 
 The instance that leads is the *active* one, and a *term* is one period of its leadership. Everything that runs tasks is
 created at the start of a term and discarded at its end. The servers, the `TransferWorker` and the check of the *store*,

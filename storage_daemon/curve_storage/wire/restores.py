@@ -1,7 +1,7 @@
 """The data-plane messages of an instant restore. Requests and replies are MessagePack.
 
 An instant restore makes a volume usable at once, while its data is still being copied from a backup. A fill is one
-write of that copy. In each request, `group` is the Raft group that stores the chunks.
+write of that copy. Other restores use fills too. In each request, `group` is the Raft group that stores the chunks.
 
 The chunks of such a volume are allocated with all blocks *unrestored*. Reading an unrestored block fails with
 NotRestored. A write, a discard or a fill ends that state permanently, and a fill changes no other block. Requests can

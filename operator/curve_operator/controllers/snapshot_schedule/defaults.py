@@ -40,7 +40,13 @@ _MAX_NAME_LENGTH = 63
 
 @dataclass(frozen=True)
 class Cluster:
-    """A Curve cluster by NAMESPACE/NAME, and the name and spec of its default schedules. `spec` is None without any."""
+    """A Curve cluster and its default schedules.
+
+    Attributes:
+        name: The NAMESPACE/NAME of the CurveCluster.
+        schedule_name: The name that its default schedule has in each namespace.
+        spec: The spec of those schedules, or None if it has no backup target or has disabled them.
+    """
 
     name: str
     schedule_name: str

@@ -38,7 +38,8 @@ class SchedulePlan:
     """The VolumeSnapshots that a schedule must create, delete or annotate, and its status once that has succeeded.
 
     `mark` has, by the name of a VolumeSnapshot, the new value of the annotation that records when its PVC was found to
-    be gone. None removes the annotation. `made_room` has the same for `retention.ANNOTATION_MADE_ROOM`.
+    be gone. None removes the annotation. `made_room` has the new value of `retention.ANNOTATION_MADE_ROOM` for
+    each VolumeSnapshot that a limit has refused.
     """
 
     status: ScheduleStatus
@@ -143,10 +144,8 @@ def is_idle(resource: CurveSnapshotSchedule, claims: int, now: datetime) -> bool
     """Return whether a schedule that selects this many PVCs has finished its last run, and only waits for the next."""
     status = read_status(ScheduleStatus, resource.status)
     request = resource.metadata.annotations.get(names.ANNOTATION_RUN_NOW)
-    if status.phase != "Active" or (status.observed_generation, status.claims) != (
-        resource.metadata.generation,
-        claims,
-    ):
+    is_status_current = status.observed_generation == resource.metadata.generation and status.claims == claims
+    if status.phase != "Active" or not is_status_current:
         return False
     if request and request != status.started_request:
         return False

@@ -123,7 +123,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
 
 
 async def _read_clusters(kube: KubeClient) -> defaults.Clusters | None:
-    """Return None after a failure, which must not hold up the tenants' own schedules."""
+    """Return the clusters, or None after a failure, which must not hold up the tenants' own schedules."""
     try:
         return await defaults.read_clusters(kube)
     except (CurveError, ValidationError) as error:
@@ -137,7 +137,7 @@ async def _find_defaults(
     schedules: Sequence[ListedSchedule],
     volumes: Mapping[str, BoundVolume],
 ) -> defaults.Defaults | None:
-    """Return None after a failure, like `_read_clusters`."""
+    """Return the default schedules that should exist, or None after a failure."""
     try:
         return await defaults.find_defaults(kube, clusters, schedules, volumes)
     except CurveError as error:
@@ -148,9 +148,8 @@ async def _find_defaults(
 async def _create_defaults(kube: KubeClient, wanted: defaults.Defaults, schedules: list[ListedSchedule]) -> int:
     """Create the missing default schedules and add them to `schedules`. Return how many were refused."""
     refused = 0
-    for namespace, name in wanted.volumes.keys() - {
-        (each.resource.namespace, each.resource.name) for each in schedules
-    }:
+    existing = {(each.resource.namespace, each.resource.name) for each in schedules}
+    for namespace, name in wanted.volumes.keys() - existing:
         try:
             schedules.append(await defaults.create_schedule(kube, namespace, name, wanted.specs[name]))
         except CurveError as error:

@@ -63,6 +63,7 @@ from curve_storage.wire.server import Request
 from curve_storage.wire.token import RESTORE, VOLUME
 
 _MAX_EXAMINED_COMMANDS: Final = 256
+"""If more commands are pending, a discard counts as a change without a check whether its range has data."""
 
 
 class WriteHandlers:
@@ -382,7 +383,7 @@ def _is_new_leader(copyset: Copyset) -> bool:
 def _is_partial_discard_with_layers(copyset: Copyset, meta: ChunkMeta) -> bool:
     """Return whether a discard affects part of a chunk whose volume has had snapshots, and which is not a clone.
 
-    The others matter even without data: one of a whole chunk frees its file, and one in a clone hides its source.
+    A discard of a whole chunk frees its file, and one in a clone hides its source, so these matter even without data.
     """
     layers = copyset.layers
     if meta.length == CHUNK_SIZE or meta.volume not in layers.volumes:

@@ -11,6 +11,8 @@ even if it was retried.
 - `cipher`: the encryption of blocks.
 - `throttle`: IOPS and bandwidth limits.
 - `restore_waiter`, `restore_writer`: the reading and the filling of a volume that is being restored.
+- `snapshot_reader`: the data of a snapshot, and its changes since an earlier one.
+- `corruption`: locating the blocks of which no replica is intact, and reading around them.
 - `data_path`, `batching`: chunk requests, sent individually or in batches.
 - `nearest_reads`, `read_index`, `replica_speed`: reads from the replica on this node or in its zone.
 """

@@ -4,6 +4,8 @@ Such a volume is created with `EntryRecord.pending_restore`. A segment in which 
 as anybody asks for it, with all blocks unrestored (see `wire.restores`), so no client ever takes it for zeros. The
 record also lets the snapshotclone service resume a restore whose task was lost with etcd.
 
+A restore that is not instant is tracked in the same way, although its volume is not used until it is complete.
+
 A snapshot includes the unrestored blocks, and so do its clones. They all read the chunks that the volume had at first,
 so the restore fills those even after a rollback has given the volume others.
 

@@ -43,7 +43,7 @@ _requests = metrics.counter("curve_snapshotclone_rest_requests_total", "REST req
 
 
 class RestServer:
-    """Serves the REST interface with HTTP basic authentication, on active and standby instances alike."""
+    """Serves the REST interface with HTTP basic authentication, whether or not this instance is active."""
 
     def __init__(self, config: RestConfig, tls: TlsFiles | None, client: BackupClient) -> None:
         self._config = config

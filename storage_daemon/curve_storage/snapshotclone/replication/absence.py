@@ -64,7 +64,10 @@ class Absences:
             for uid, member in members.items()
             if not _is_in(base, member) and self._is_restoring(member)
         }
-        return next((each for each in (restoring | unavailable, unavailable) if len(each) < len(members)), {})
+        for left_out in (restoring | unavailable, unavailable):
+            if len(left_out) < len(members):
+                return left_out
+        return {}
 
     def find_carried(self, left_out: Collection[str], base: Point | None) -> dict[str, Snapshot]:
         """Return the snapshots that the base has of the volumes that are left out, by UID."""
@@ -83,6 +86,7 @@ class Absences:
         )
 
     def _is_awaited(self, member: Member, base: Point | None) -> bool:
+        """Return whether the points still wait for an unavailable volume, instead of leaving it out."""
         if base is None or not _is_in(base, member) or member.volume_id in base.label.carried:
             return False
         return self._since_refused[member.uid].seconds < GRACE_SECONDS

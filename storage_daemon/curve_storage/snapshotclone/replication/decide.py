@@ -88,7 +88,8 @@ def _is_uploaded(needed: Send | None, uploaded: Offer | None) -> bool:
 def _find_unneeded(site: Site, peer: State | None) -> tuple[PointId, ...]:
     """Return the points to delete, which are normally those before the newest common one (rule 1).
 
-    `busy_points` are spared. So are those that the primary still has, one of which may be the last consistent one.
+    `busy_points` are spared. A standby also keeps the points that the primary still has, because one of them may be the
+    last that was consistent across all volumes (see `absence`).
     """
     own = site.state
     common = find_common(site.state, peer)

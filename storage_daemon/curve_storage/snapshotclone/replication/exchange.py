@@ -97,7 +97,7 @@ class Exchange:
         return self._published if self._since_published.seconds < lifetime else None
 
     def _list_keys(self) -> tuple[Keyring | None, tuple[str, ...]]:
-        """Return the keys of both sites, which decide how this site's state is encrypted, and which keys it lists."""
+        """Return this site's keyring and the peer's fingerprints. If either changes, the state is written again."""
         return self._context.keyring, self.peer.keys if self.peer else ()
 
     async def publish(self, state: State) -> None:

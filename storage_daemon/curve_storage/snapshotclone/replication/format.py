@@ -32,6 +32,7 @@ MAX_EXTENTS: Final = 8192
 MAX_OBJECT_BYTES: Final = BATCH_BYTES + MiB
 MAX_KEY_LENGTH: Final = 253
 MAX_MASTER_KEYS: Final = 1000
+"""The most fingerprints that a state lists."""
 MAX_PROBLEM_LENGTH: Final = 1000
 MAX_INTERVAL_SECONDS: Final = 7 * 86400
 

@@ -7,6 +7,9 @@ The MDS records what each standby volume contains. `holding.mark` changes that, 
 volume is marked as `Reverting` before the first write, and as `AtPoint` or `Empty` after the last one. A volume is
 *held* while it is attached to this replication, and has such a mark only then.
 
+There are two ways. `roll_back` copies no data, and serves a failover. `revert` rewrites the changed blocks, and serves
+a standby that goes on receiving.
+
 `point.label` has the point's ID and time, and `point.snapshots` its snapshots by UID. `sn` is a snapshot's number.
 """
 
@@ -75,8 +78,8 @@ async def roll_back(local: LocalVolumes, member: Member, point: Point) -> None:
 async def revert(local: LocalVolumes, member: Member, point: Point | None) -> None:
     """Give a standby volume the content that it has in a recovery point, or make it empty if `point` is None.
 
-    This rewrites the changed blocks, for a standby that goes on receiving. Nobody waits for that, whereas each rollback
-    leaves the volume reading through one more snapshot.
+    This rewrites the changed blocks. That is slower than `roll_back`, but does not leave the volume reading through one
+    more snapshot.
     """
     content = AtPoint(point.label.id) if point else Empty()
     if local.content(member) == content:
@@ -101,7 +104,7 @@ async def revert(local: LocalVolumes, member: Member, point: Point | None) -> No
 
 
 async def _invert(base: SnapshotReader, changes: AsyncIterable[ChunkChange]) -> AsyncIterable[ChunkChange]:
-    """Yield the changes that undo those since `base`, in which the blocks that it lacks are the discarded ones."""
+    """Yield the changes that undo those since `base`. The blocks that have no data in `base` become discards."""
     with_data: dict[int, int] = {}
     async for change in changes:
         if change.index not in with_data:

@@ -18,6 +18,7 @@ def find_busy_points(local: LocalVolumes) -> frozenset[PointId]:
     """Return the points whose snapshots backups or full copies are reading, or that later points carry."""
     tasks = local.context.table.tasks.values()
     being_read = {(task.source.volume_id, task.source.sn) for task in tasks if not task.ended}
+    # Each snapshot is a (volume ID, number) pair. It keeps only the point that took it, not those that carry it.
     carried = {each for point in local.points.values() for each in point.label.carried.items()}
     return frozenset(
         key

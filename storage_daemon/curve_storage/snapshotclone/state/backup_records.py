@@ -24,6 +24,7 @@ _PREFIX = "backups/"
 MAX_RECORD_BYTES = 512 * KiB
 """A larger record loses its oldest backups, because etcd limits the size of a request. Thousands fit."""
 _MAX_HEADERS_BYTES = 256 * MiB
+_NO_HEADERS = format.compress(msgspec.msgpack.encode([]))
 
 
 class SeriesRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,6 +32,7 @@ class SeriesRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         store: Where they are. The records of a former backup target are discarded.
+        ids: Their IDs.
         packed: Their descriptions, oldest first. They are compressed, because they are nearly equal.
         missing: When each backup that has vanished was found to be missing, in milliseconds since 1970.
         claim: The newest of the backups that name the namespace of a PVC, if there is one.
@@ -125,7 +127,7 @@ class BackupRecords:
         await self._change(series, lambda record: _with_added(replace(record, stored_bytes=stored_bytes), headers))
 
     async def age_excess(self, series: str, seconds: float | None) -> Mapping[str, float]:
-        """Add to the ages of a series' excess backups, and return them. None makes them ordinary backups."""
+        """Add `seconds` to the ages in `SeriesRecord.excess`, and return those. None makes the backups ordinary."""
 
         def change(record: SeriesRecord) -> SeriesRecord:
             ages = {} if seconds is None else {key: age + seconds for key, age in record.excess.items()}
@@ -155,7 +157,7 @@ class BackupRecords:
         async def store() -> SeriesRecord | None:
             async with self._lock:
                 records = await self._load()
-                empty = SeriesRecord(store=self._where, ids=frozenset(), packed=format.compress(b"\x90"))
+                empty = SeriesRecord(store=self._where, ids=frozenset(), packed=_NO_HEADERS)
                 changed = change(records.get(series, empty))
                 if changed is not None and not changed.ids:
                     changed = None

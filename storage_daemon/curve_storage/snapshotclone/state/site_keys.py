@@ -55,7 +55,7 @@ class SiteKeys:
             await self.note(name, None)
 
     async def choose_key(self, keyring: Keyring, replication: str = "") -> str:
-        """Return the name of the key for what the other site of one replication must read, or by default of all."""
+        """Return the name of a key that the other site of `replication` has, or that all other sites have."""
         records = await self._load()
         return find_shared_key(
             keyring, [each.fingerprints for name, each in records.items() if replication in ("", name)]

@@ -1,8 +1,8 @@
-"""Copy all the data of an instant restore into its volume, which is already in use, and give way to waiting reads.
+"""Copy all the data of a backup into the volume of a restore, and give way to the reads that wait for data.
 
 A block is *unrestored* until it is first written, by this copy or by an application. The chunkservers know which blocks
 those are, and report them as a bitmap (*mask*) for each chunk. The copy keeps no record of its own, and in an instant
-restore retries after every error. Other restores use it for their *staged* volume, which is not in use yet.
+restore retries after every error. In a *staged* restore, whose volume is not in use yet, it raises the error instead.
 
 A backup stores the volume as *pieces* of PIECE_BYTES, which are numbered by their offset and listed in *pages*. A piece
 is *lost* if the backup has no intact copy of it. `run.waiting` is the error that holds the task up, and any progress

@@ -1,10 +1,10 @@
-"""The steps of an instant restore, which creates a usable volume first and copies its data afterwards.
+"""The steps that restore a volume. An *instant* restore creates a usable volume first and copies its data afterwards.
 
 A background copy restores all the data. A read that needs some of it earlier has that *fetched* first. The volume may
 be in use, so the restore retries after every error, and ends only when it is complete or the volume is purged.
 
-Any other restore of a volume uses the same copy, so that several instances can write to the volume without fencing each
-other. It is *staged*: its volume has a temporary path until it is complete, and an error can fail it.
+Any other restore is *staged*: its volume has a temporary path until it is complete, and an error can fail it. It uses
+the same background copy, with which several instances can write to the volume without fencing each other.
 
 A *task* is the record of the restore in etcd, and a *run* is its execution by this instance of the service.
 `run.waiting` is the error that holds it up. A backup's *index* lists *pages*, each of which covers VOLUME_PAGE_BYTES of
@@ -68,7 +68,7 @@ async def create(run: TaskRun) -> None:
 
 
 async def create_staged(run: TaskRun) -> None:
-    """Create the volume of any other restore at its staging path."""
+    """Create the volume of a staged restore at its staging path."""
     reader = await run.open_backup()
     await _begin(run, await volume_steps.prepare_creation(run), reader)
 

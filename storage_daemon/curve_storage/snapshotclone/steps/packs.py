@@ -24,8 +24,11 @@ _MIN_USED_SHARE = 0.5
 _REWRITTEN_SHARE = 0.01
 """The share of its size that any backup may upload again to retire packs."""
 _REWRITTEN_PER_NEW_BYTE = 2 / 3
-"""What a backup with more changes may upload again. This keeps up with any rate of change, and spreads the work over
-many backups when all packs of the first one become mostly unused at the same time."""
+"""The bytes that a backup may upload again for each byte of new data, if that allows more than _REWRITTEN_SHARE.
+
+This keeps up with any rate of change, and spreads the work over many backups when all packs of the first one become
+mostly unused at the same time.
+"""
 _TOLERATED_WASTE = 0.25
 """No pack is retired while the waste in mostly unused packs is at most this share of all bytes that the backup uses.
 
@@ -109,7 +112,7 @@ def choose_packs_to_retire(index: Index) -> set[bytes]:
     """Return the mostly unused packs that a new backup should give up, by uploading their remaining pieces again.
 
     The collector deletes only whole packs, so without this a volume could keep many times its size. What a backup
-    uploads for this purpose is limited by its new data or its size.
+    uploads for this purpose is limited to a share of its new data or of its size, whichever is more.
     """
     used = index.used_bytes()
     header = index.header

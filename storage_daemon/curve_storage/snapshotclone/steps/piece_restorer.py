@@ -1,4 +1,4 @@
-"""Copy pieces of a backup into the volume of an instant restore, which is already in use.
+"""Copy pieces of a backup into the volume of a restore. In an instant restore, that volume is already in use.
 
 A backup stores a volume as *pieces* of PIECE_BYTES, which are numbered by their offset. *Pages* list the pieces, and
 the backup's *index* lists the pages.
@@ -6,7 +6,7 @@ the backup's *index* lists the pages.
 A block of the volume is *unrestored* until it is first written. A *fill* is a write that changes only unrestored
 blocks, so it never overwrites the application's data, and may be repeated or arrive late. A piece is *lost* if the
 backup has no intact copy of it. It stays unrestored, unless the user has requested a *partial* restore, which fills it
-with zeros.
+with zeros. The same applies to the *bad blocks* of a piece, which could not be read when the backup was made.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ class PieceRestorer:
             contents = await reader.read_pieces(page, pieces)
             for position, (piece, content) in enumerate(zip(pieces, contents, strict=True)):
                 if piece.lost and isinstance(content, bytes):
-                    contents[position] = await self._salvage(piece, content)
+                    contents[position] = await self._restore_around_bad_blocks(piece, content)
             return await self._store(numbers, dict(zip((each.number for each in pieces), contents, strict=True)))
 
         # The rate limit applies neither to a read that is waiting nor to zeros, which need no download.
@@ -165,8 +165,11 @@ class PieceRestorer:
         has_bad_blocks = any(each.lost for each in pieces)
         return await self._run.share(size, here=download_here, on_peer=None if has_bad_blocks else download_on)
 
-    async def _salvage(self, piece: Piece, content: bytes) -> bytes | Corruption:
-        """Handle a piece that had bad blocks when it was backed up. They stay unrestored, unless zeros are accepted."""
+    async def _restore_around_bad_blocks(self, piece: Piece, content: bytes) -> bytes | Corruption:
+        """Fill the intact blocks of a piece that has bad blocks, and return the error for those, which stay unrestored.
+
+        A partial restore only records the loss, and returns the content, which has zeros in their place.
+        """
         lost = piece.list_lost()
         if self._run.task.partial:
             self._run.report_lost(LostRanges.of(lost))

@@ -2,6 +2,7 @@
 
 `Slots` limits how much work runs at a time, and moves stuck work out of the way. `TransferSlots` builds on it: a
 transfer counts as stuck once it is late, and the transfers of other tasks wait while urgent ones are moving.
+`RankedSemaphore` decides who gets the next free slot.
 
 *Urgent* tasks are those that create a volume or directory, such as restores. A task whose last transfer was *late*
 counts as stuck until one of its transfers completes in time.
@@ -89,7 +90,7 @@ class Slots:
 
     Attributes:
         queued: The number of callers that are waiting for a slot.
-        held: The slots that are in use, beginning with the one that has been so for longest.
+        held: The slots that are in use, in the order in which they were taken.
     """
 
     def __init__(self, count: int, *, spare: int, retry: int) -> None:

@@ -41,7 +41,7 @@ SAVE_INTERVAL_SECONDS = 1.0
 FAILING_TURN_SECONDS = 60.0
 """How long a backup may repeat one request in its slot while other backups wait for a slot."""
 CHECKPOINTS_PER_TURN = 5
-"""After each this many checkpoints, a backup ranks behind those that have uploaded for less time."""
+"""Whenever a backup has written this many checkpoints, it falls behind those that have uploaded for less time."""
 MAX_LISTED_PROBLEMS = 500
 _transferred = metrics.counter(
     "curve_snapshotclone_transferred_bytes_total", "Data that tasks have transferred, uncompressed", ("kind",)
@@ -159,9 +159,10 @@ class TaskRun:
     async def share(
         self, size: int, *, here: Callable[[], Awaitable[T]], on_peer: Callable[[Peer], Awaitable[T]] | None
     ) -> T:
-        """Transfer `size` bytes on the instance that has the least to do. Without `on_peer`, that must be this one.
+        """Transfer `size` bytes with `here` or `on_peer`, depending on which instance has the least to do.
 
-        If a peer fails, the transfer is repeated `here`, so a task sees only the errors of this instance.
+        Without `on_peer`, it always runs `here`. If a peer fails, it is repeated `here`, so a task sees only the errors
+        of this instance.
         """
         peers = self.context.peers
         peer = peers.choose() if on_peer else None

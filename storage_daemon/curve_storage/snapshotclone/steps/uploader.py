@@ -186,6 +186,7 @@ class Uploader:
         return max(min(2, capacity), math.ceil(capacity / max(1, backups)))
 
     def _has_enough_work(self) -> bool:
+        """Return whether so many pages are in progress that the first must finish before another starts."""
         limit = 2 * self._get_width()
         # Even a page with many batches needs a successor, to follow its last ones without a pause. Each page of a
         # directory takes several MiB of memory.
@@ -197,7 +198,7 @@ class Uploader:
 
     async def _checkpoint_if_due(self) -> None:
         if self._is_checkpoint_due():
-            # A turn that ended without recorded progress would be repeated for ever.
+            # A turn that ended without recorded progress would be repeated forever.
             has_progress = self._stores_checkpoints and self._new.has_stored_any
             await self.write_checkpoint()
             if has_progress:
@@ -270,10 +271,10 @@ class Uploader:
             self._new.remember(uploaded.pieces)
             started.pieces.update(zip(batch, uploaded.pieces, strict=True))
 
-        # The metadata of files is in memory already.
-        can_share = started.source.content is not Content.FILE_METADATA and size >= MIN_SHARED_BYTES
+        # The metadata of files is already in this instance's memory, so a peer would have nothing to read.
+        can_use_peer = started.source.content is not Content.FILE_METADATA and size >= MIN_SHARED_BYTES
         async with self._batches.hold((started.position,)):
-            await run.share(size, here=store_here, on_peer=store_on if can_share else None)
+            await run.share(size, here=store_here, on_peer=store_on if can_use_peer else None)
         self._unfinished_batches -= 1
         # Progress is counted by whole pages, but this shows that the task is no longer waiting after an error.
         await run.advance(0)

@@ -1,8 +1,10 @@
-"""The steps that create a volume from a backup or a snapshot. Each can be repeated after an interruption at any point.
+"""The steps that copy a snapshot into a new volume, and those that a restore has in common with such a copy.
 
 The volume is filled at a staging path and renamed when it is complete. Every request that could harm it names the
 staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. The late writes of a
 copy are fenced like those of any previous writer. A restore uses the fills of `instant_restore`, which need no fencing.
+
+Each step can be repeated after an interruption at any point.
 
 A *deposed* instance of the service has lost its leadership, but may still be running a step. To *publish* the volume is
 to give it its final path. The *cursor* of a copy is the first chunk that remains to be written.

@@ -6,5 +6,6 @@ and `directory_unpacker` prepares them for a restore. `repository` reads and wri
 their descriptions, `index_listing` keeps that cache up to date, and `backup_reader` reads any part of a backup.
 The packer finds a file's data with `file_parts`, and forms pages with `page_grouper`.
 `source_pages` describes the pieces of a snapshot before they are read, and recognizes the unchanged ones.
+`missing_objects` decides when to believe the store that an object does not exist.
 `metadata_store` keeps the backups of the metadata of the cluster.
 """

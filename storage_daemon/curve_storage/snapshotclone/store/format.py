@@ -312,7 +312,7 @@ class PackBuilder:
 
 
 def _padding_for(length: int) -> int:
-    """Return how many bytes round a length up to its five leading bits, or else to a multiple of _MAX_PADDING_BYTES."""
+    """Return how many bytes round a length up to its five leading bits, in steps of at most _MAX_PADDING_BYTES."""
     return -length % min(_MAX_PADDING_BYTES, 1 << max(0, length.bit_length() - 5))
 
 

@@ -23,7 +23,7 @@ from typing import IO, Annotated, Final
 
 import msgspec
 
-from curve_storage.crypto.encryption import KeyWrapper, Sealer
+from curve_storage.crypto.encryption import Sealer
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NotFound, Unavailable
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.snapshotclone.store import format
@@ -68,11 +68,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def part_names(self) -> list[str]:
         part_count = (self.size + PART_BYTES - 1) // PART_BYTES
         return [f"{self.name}.{number}" for number in range(part_count)]
-
-
-def _fingerprints(sealer: Sealer) -> dict[str, str]:
-    wrapper = KeyWrapper(sealer.keyring)
-    return {name: wrapper.fingerprint(name) for name in wrapper.names}
 
 
 def _tag_of(cluster_id: str) -> str:
@@ -181,7 +176,7 @@ class MetadataStore:
             raise self._unusable(Corruption, name, "it is not a valid manifest") from error
         if (manifest.name, _tag_of(manifest.cluster_id)) != (name, match["cluster"]):
             raise self._unusable(Corruption, name, "it describes another backup")
-        names = {fingerprint: each for each, fingerprint in _fingerprints(self._get_sealer()).items()}
+        names = {fingerprint: each for each, fingerprint in sorted(self._get_sealer().keyring.fingerprints.items())}
         master_keys = tuple(names.get(each, each) for each in manifest.master_keys)
         return msgspec.structs.replace(manifest, key=key, master_keys=master_keys)
 
@@ -210,7 +205,7 @@ class MetadataStore:
             cluster_id=cluster_id,
             created_ms=created_ms,
             size=file.seek(0, 2),
-            master_keys=tuple(_fingerprints(sealer).get(each, each) for each in sorted(master_keys)),
+            master_keys=tuple(sealer.keyring.fingerprints.get(each, each) for each in sorted(master_keys)),
         )
         file.seek(0)
         sizes = {}

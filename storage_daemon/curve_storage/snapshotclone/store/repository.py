@@ -304,7 +304,7 @@ class Repository:
         )
 
     async def _write_deletion_notice(self, backup_id: str) -> None:
-        """Keep the cluster that made a backup from reporting it as missing, unless the store refuses all writes."""
+        """Try to store the proof that a backup was deleted on purpose, so that no cluster reports it as missing."""
         for pause in _DELETE_PAUSES:
             # A full store must still allow deletions.
             try:

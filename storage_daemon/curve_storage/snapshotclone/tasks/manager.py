@@ -78,7 +78,7 @@ class Manager:
         self.namespace_limit = NamespaceLimit(context, self.delete_backup)
 
     async def describe(self) -> pb.BackupStatus:
-        """Return the location of the store and the state of the metadata backups."""
+        """Return the location of the store, the state of the metadata backups, and the number of damaged backups."""
         if (store := self.context.config.store) is None or self._metadata is None:
             return pb.BackupStatus()
         newest = self._metadata.newest

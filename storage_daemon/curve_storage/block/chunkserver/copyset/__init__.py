@@ -7,7 +7,7 @@ conditions, such as a full disk or a corrupt block, affect only where this repli
 - `replicated_state`, `commands`: the outcome of each command of the Raft log.
 - `writer_table`, `allocations`: fencing, duplicate detection and the ownership of chunks.
 - `layer_table`, `layer_stack`, `layer_moves`, `layer_commands`, `volume_cuts`, `holds`: snapshots and clones.
-- `piece_versions`: what has changed since the last backup.
+- `piece_versions`: when each 256 KiB of a chunk last changed, so that a backup reads only the changes.
 - `replica_files`, `chunk_directory`: the replica's chunk files, and the changes to them.
 - `file_opener`, `open_files`: opening those files in threads, and limiting how many are open.
 - `file_supply`: waiting until another file can be opened or created without a sync.
