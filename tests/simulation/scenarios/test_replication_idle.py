@@ -141,6 +141,34 @@ def test_write_that_is_unfinished_at_a_renewal_is_not_missed() -> None:
 
 
 @slow
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_write_of_a_replaced_writer_is_not_missed(has_expired: bool) -> None:
+    """A copyset rejects the earlier writer of an epoch only once the later one has written to it."""
+    with replicating(INTERVAL) as (a, b):
+        device = open_data(a)
+        wait_until_idle(b)
+        cut = {(a.admin.process.name, a.world.mds[0].process.name)}
+        a.world.network.set_cut(cut)
+        a.sleep(2 * INTERVAL * has_expired)
+        successor = a.do(BlockVolume.open(a.service.context.cluster, path="/data"), a.service.process)
+        a.do(successor.close(), a.service.process)
+        a.sleep(2 * INTERVAL)
+        a.do(device.write(0, b"x" * BLOCK_SIZE))
+        expect_in_every_later_point(a, b, "xaaa")
+
+
+@slow
+def test_volume_of_a_crashed_writer_becomes_idle_once_its_token_has_expired() -> None:
+    with replicating(INTERVAL) as (a, b):
+        context = a.world.term().context
+        context.config = context.config.model_copy(update={"token_ttl": 2.0 * INTERVAL})
+        open_data(a)
+        a.world.kill(a.admin.process, power=True)
+        a.sleep(2 * INTERVAL)
+        wait_until_idle(b)
+
+
+@slow
 def test_idle_primary_notices_a_stopped_standby() -> None:
     with replicating(INTERVAL) as (a, b):
         wait_until_idle(b)

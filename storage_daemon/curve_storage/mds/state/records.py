@@ -170,8 +170,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         has_unnamed_writer: A client without a machine ID has opened the volume for writing after the last of `hosts`.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
-        expired_writer: The epoch and generation of the last writer whose session has expired, and that has not closed
-            the volume since. It may still be writing.
+        lost_writer_until_ms: Until when a writer may still be writing whose session has expired or was replaced.
 
     For example, machines A and B have the same node name (real epochs and generations rise in larger steps):
 
@@ -221,7 +220,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     hosts: tuple[str, ...] = ()
     has_unnamed_writer: bool = False
     attach_epoch: int = 0
-    expired_writer: tuple[int, int] | None = None
+    lost_writer_until_ms: int = 0
     labels: dict[str, str] = {}
     iops: int = 0
     bytes_per_second: int = 0

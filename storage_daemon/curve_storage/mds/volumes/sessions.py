@@ -11,7 +11,9 @@ It starts again at 0 in each epoch, so the two are compared as a pair. A session
 *outdated*. That follows from the volume's record alone, so it cannot be renewed even if its own record still exists.
 
 A writer counts its mutations, and reports the count with each renewal. Together with the epoch and the generation, that
-is the volume's *content version*, by which a replication recognizes an idle volume without asking its copysets.
+is the volume's *content version*, by which a replication recognizes an idle volume without asking its copysets. A
+writer is *lost* if its session has expired or was replaced. It reports nothing, but can write until its token expires,
+because a copyset learns of a higher generation only from the writes that carry it.
 """
 
 from __future__ import annotations
@@ -81,16 +83,24 @@ class Sessions:
         # The writers of earlier epochs have no sessions, but can write until they are fenced.
         if entry.fenced_epoch < entry.epoch or entry.is_deleted:
             return None
+        if self._context.now_ms() < entry.lost_writer_until_ms:
+            return None
         # A rollback starts a new epoch.
         prefix = f"{entry.size}.{entry.epoch}.{entry.generation}"
-        sessions = self._context.tables.sessions.get(entry.id, {}).values()
-        writers = [each for each in sessions if each.write and not self._is_outdated(each, entry)]
-        if writers:
+        if writers := self._list_writers(entry):
             reported = self._versions.get(writers[0].id) if len(writers) == 1 else None
             return ContentVersion(f"{prefix}.{reported.text}", reported.at) if reported else None
-        if entry.expired_writer == (entry.epoch, entry.generation):
-            return None
         return ContentVersion(f"{prefix}.closed", self._context.clock.monotonic())
+
+    def _list_writers(self, entry: EntryRecord) -> list[SessionRecord]:
+        """Return the sessions of the volume's present epoch and generation that may write."""
+        sessions = self._context.tables.sessions.get(entry.id, {}).values()
+        return [each for each in sessions if each.write and not self._is_outdated(each, entry)]
+
+    def _with_lost_writer(self, entry: EntryRecord) -> EntryRecord:
+        # The second lifetime of a token allows for chunkservers whose clocks are behind.
+        until_ms = self._context.now_ms() + int(2 * self._context.config.token_ttl * 1000)
+        return msgspec.structs.replace(entry, lost_writer_until_ms=until_ms)
 
     def count(self) -> int:
         return sum(len(s) for s in self._context.tables.sessions.values())
@@ -121,6 +131,8 @@ class Sessions:
             self._touch(present)
             return entry, present
         if write:
+            if self._list_writers(entry):
+                entry = self._with_lost_writer(entry)
             # Generations, like epochs, follow the clock, so that none is issued twice even if etcd loses changes.
             entry = msgspec.structs.replace(entry, generation=self._context.next_epoch(entry.generation))
         token = f"{self._context.rng.getrandbits(64):016x}"
@@ -147,10 +159,7 @@ class Sessions:
 
     def _writer_of(self, entry: EntryRecord, opener: int) -> SessionRecord | None:
         """Return the session of the volume's current writer if it belongs to `opener`."""
-        for session in self._context.tables.sessions.get(entry.id, {}).values():
-            if session.write and session.opener == opener and not self._is_outdated(session, entry):
-                return session
-        return None
+        return next((each for each in self._list_writers(entry) if each.opener == opener), None)
 
     def _is_outdated(self, session: SessionRecord, entry: EntryRecord) -> bool:
         return session.epoch < entry.epoch or (session.write and session.generation < entry.generation)
@@ -231,10 +240,8 @@ class Sessions:
             return
         entry = self._context.tables.entries.get(volume)
         changed = []
-        if entry is not None and session.write and not self._is_outdated(session, entry):
-            expired_writer = (session.epoch, session.generation) if has_expired else None
-            if expired_writer != entry.expired_writer:
-                changed.append(msgspec.structs.replace(entry, expired_writer=expired_writer))
+        if has_expired and entry is not None and session in self._list_writers(entry):
+            changed.append(self._with_lost_writer(entry))
         await self._context.state.commit(*changed, delete=[session])
         self._drop_deadlines([session])
 
