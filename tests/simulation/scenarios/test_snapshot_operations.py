@@ -17,7 +17,7 @@ from curve_csi.block.controller import ControllerService
 from curve_csi.block.snapshots.groups import GroupControllerService
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone
+from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone, SnapshotSpaceFull
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.chains import LONG_CHAIN
@@ -27,6 +27,7 @@ from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
+from curve_storage.model.snapshot_space import PARAMETER
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -853,3 +854,32 @@ CHECKS = {
     "restore": test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback,
 }
 """The scenarios that detect mutations."""
+
+
+@simulated
+async def test_deleted_snapshot_of_a_rollback_does_not_prevent_snapshots_for_good(admin: Administrator) -> None:
+    """A failover leaves a volume in this state, and its user has no snapshot to delete."""
+    await admin.create("/v", "aaaa")
+    update = mds_pb2.UpdateVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), labels={PARAMETER: "1"})
+    await admin.call(admin.mds.namespace.UpdateVolume, update)
+    await admin.snapshot("/v@older")
+    await admin.snapshot("/v@point")
+    await admin.rollback("/v@point")
+    await admin.delete("/v@point")
+    device = await admin.open("/v")
+    for start in (0, CHUNK_SIZE, GiB):
+        await device.discard(start + 2 * BLOCK_SIZE, CHUNK_SIZE - 2 * BLOCK_SIZE)
+    await device.close()
+    await admin.settle()
+
+    # Flattening would only take more space while another snapshot keeps the same data.
+    with pytest.raises(SnapshotSpaceFull):
+        await admin.snapshot("/v@next")
+    assert not any(each.flattening for each in admin.tables.entries.values())
+    await admin.delete("/v@older")
+    with pytest.raises(SnapshotSpaceFull):
+        await admin.snapshot("/v@next")
+    await admin.settle()
+    await asyncio.sleep(30)
+    await admin.snapshot("/v@next")
+    await admin.expect({"/v@next": "aaaa"})

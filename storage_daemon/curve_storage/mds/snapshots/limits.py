@@ -39,7 +39,7 @@ class SnapshotLimits:
 
         This also frees space. Once the volume holds half of its limit, its tenant's clones in the trash are purged if
         they keep its deleted snapshots. If it is at the limit because of its deleted sources, it is flattened, so that
-        a later request succeeds.
+        a later request succeeds. That includes the deleted snapshots to which it was rolled back, as by a failover.
         """
         # A volume whose snapshot number is 0 has never had a snapshot and is no clone, so it holds nothing.
         if entry.sn:
@@ -53,13 +53,22 @@ class SnapshotLimits:
         # Purged space returns only in the background, so this begins before the limit is reached.
         if 2 * held >= limit:
             self._purge_trashed_clones(entry)
-        if own < limit <= held:
+        if limit <= held and (own < limit or self._is_all_hidden_before_rollback(entry)):
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
         name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
         snapshot_space.check_limit(name, held, entry.size, entry.labels)
         self._check_deleted_volumes(entry, name)
         self._check_pool(entry, name, own)
+
+    def _is_all_hidden_before_rollback(self, entry: EntryRecord) -> bool:
+        """Return whether only deleted snapshots keep the segments that a volume's rollbacks have replaced.
+
+        Flattening then frees those segments. Otherwise it would only store their data a second time.
+        """
+        last_rollback = max((each.died for each in self._tables.held.get(entry.id, {}).values()), default=0)
+        older = [each for each in self._tables.snapshots_of(entry.id) if each.sn < last_rollback]
+        return bool(older) and all(each.hidden for each in older)
 
     def _check_deleted_volumes(self, entry: EntryRecord, name: str) -> None:
         """Keep a tenant from evading the limit by deleting and recreating a volume while its snapshots remain."""
