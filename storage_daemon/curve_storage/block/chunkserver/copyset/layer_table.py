@@ -467,6 +467,8 @@ class LayerTable:
         # The discard of all blocks has deleted the base's file, so the chunk is empty again.
         if zeros == ALL_BLOCKS and len(stack.layers) == 1:
             stack.layers.clear()
+            # No view has data that tags could describe, and a chunk that a rollback has replaced stays in the table.
+            stack.pieces = PieceVersions(recent=ALL_PIECES)
 
     def _update(self, files: ChunkFiles, layer: Layer, owned: int, data: int) -> None:
         """Set the masks of a layer file, and delete the file if no data is left in it. This does nothing to a base."""
