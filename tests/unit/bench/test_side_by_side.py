@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -64,6 +65,14 @@ def test_file_store_is_limited_by_its_busiest_server_and_not_by_a_mount() -> Non
     assert ("Busiest thread of one file store, 4 processes per disk / baseline", "0.20", "met") in found
 
 
+def run_steps(job: str, directory: Path) -> Iterator[Step]:
+    """Run and yield the steps of a file job that checks their results."""
+    directory.mkdir()
+    for step in two_mount_jobs.JOBS[job](directory, directory, 0.01):
+        step.run()
+        yield step
+
+
 def test_default_run_measures_every_goal_of_the_data_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "block_jobs.run", "block_jobs.fill", "database_jobs", "mount_xfs":
         monkeypatch.setattr(f"bench.harness.volume_jobs.{name}", MagicMock())
@@ -76,6 +85,8 @@ def test_default_run_measures_every_goal_of_the_data_path(tmp_path: Path, monkey
         for job in side_by_side.jobs_of(system, options):
             if job in volume_jobs.JOBS:
                 steps = volumes.steps(job)
+            elif job in ("git", "sqlite", "data_loader"):
+                steps = run_steps(job, tmp_path / f"{system}-{job}")
             else:
                 steps = two_mount_jobs.JOBS[job](tmp_path, tmp_path, 0.01) if "large_file" in job else iter(())
             for step in steps:
