@@ -6,13 +6,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from curve_storage.crypto import keyring
-from curve_storage.crypto.encryption import Sealer
+from curve_storage.crypto.encryption import Sealer, WrongKey
 from curve_storage.crypto.keyring import Keyring
 from curve_storage.mds.master_keys import RELOAD_SECONDS
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
+from curve_storage.snapshotclone.replication import format
 from curve_storage.snapshotclone.steps.context import TermContext
 from tests.simulation.cluster.two_sites import Site, sites
 from tests.simulation.scenarios.test_replication import FIRST, SECOND, THIRD, replicating
@@ -91,6 +93,39 @@ def test_backups_keep_the_shared_key_after_a_restart_until_the_replication_is_de
         assert backup_key(a) == current(a).active
         prune(a)
         assert len(current(a).keys) == 1
+
+
+def test_forged_state_does_not_bring_a_replaced_key_back_into_use() -> None:
+    with replicating(encrypted=True) as (a, b):
+        leaked = a.service.sealer
+        (old,) = leaked.keyring.fingerprints.values()
+        path = f"state-shop/{a.status().peer_cluster_id}"
+        state = format.unseal(a.store.objects[path], path, leaked, format.State)
+
+        def count_uses() -> int:
+            return ask(a, lambda context: context.site_keys.count_uses(current(a)))["k1"]
+
+        rotate(a)
+        install(b, keyring.merge(current(b), current(a)))
+        a.until(lambda: not count_uses())
+
+        # Neither a missing state nor a restart may make the site forget that the key was replaced.
+        b.stop()
+        del a.store.objects[path]
+        a.stop()
+        a.start()
+        a.sleep(30)
+        a.store.objects[path] = format.seal(replace(state, keys=(old,), key_in_use=old), path, leaked)
+        a.sleep(150)
+        assert (backup_key(a), count_uses()) == (current(a).active, 0)
+        assert "still use" not in a.status().message
+        (own,) = [name for name in a.store.objects if name.startswith("state-") and name != path]
+        with pytest.raises(WrongKey):
+            format.unseal(a.store.objects[own], own, leaked, format.State)
+
+        b.start()
+        a.write(**SECOND)
+        b.wait_for_point(**SECOND)
 
 
 def test_replication_starts_between_sites_of_which_one_has_rotated() -> None:

@@ -15,7 +15,6 @@ from curve_storage.snapshotclone.replication import format, offers
 from curve_storage.snapshotclone.replication.bucket import Bucket
 from curve_storage.snapshotclone.replication.format import Damage, Offer, State
 from curve_storage.snapshotclone.replication.timing import Stopwatch
-from curve_storage.snapshotclone.state.site_keys import PeerKeys
 from curve_storage.snapshotclone.steps.context import TermContext
 from curve_storage.snapshotclone.store.repository import UNREADABLE
 
@@ -35,7 +34,7 @@ class Exchange:
     """What this site has last read from the store and written to it.
 
     Attributes:
-        peer: The other site's state as it was last read.
+        peer: The other site's state as it was last read, without the keys that this site has retired.
         read_error: Why the latest attempt to read it has failed, in which case `peer` is an earlier state.
         uploaded: This site's last finished upload. It is known even while it is not announced, as during a repair.
         damage: The object of the peer's offer that this site could not read, and asks the peer to upload again.
@@ -76,9 +75,10 @@ class Exchange:
             if self._since_outdated.seconds < _OUTDATED_SECONDS:
                 raise Corruption("the backup target has an outdated state of the other site; waiting for a newer one")
         self._since_outdated = None
-        self.peer = state
-        keys = PeerKeys(state.keys, state.key_in_use) if state and state.keys and state.key_in_use else None
-        await self._context.site_keys.note(self._bucket.name, keys)
+        fingerprints, in_use = (state.keys, state.key_in_use) if state and state.key_in_use else ((), "")
+        keyring = self._context.repository.sealer.keyring
+        keys = await self._context.site_keys.learn(self._bucket.name, keyring, fingerprints, in_use)
+        self.peer = replace(state, keys=keys.usable) if state else None
 
     def check_read(self) -> None:
         """Raise `read_error`, if any. No point may be taken, sent or received on the basis of an earlier state."""

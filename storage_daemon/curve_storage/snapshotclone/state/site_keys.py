@@ -2,6 +2,9 @@
 
 That site reads this cluster's replications and backups, so they are encrypted with a key that it has. The records
 outlast a restart, after which a backup may finish before the other site's state has been read again.
+
+A key is *retired* once both sites have it and neither uses it. It may have leaked, and its holder could then forge a
+state that lists no other key. A replication therefore never returns to a retired key.
 """
 
 from __future__ import annotations
@@ -22,12 +25,27 @@ class PeerKeys(msgspec.Struct, frozen=True):
     """The master keys of the other site of one replication.
 
     Attributes:
-        fingerprints: Those of all its keys, beginning with the active one.
+        fingerprints: Those of all its keys, beginning with the active one. Empty if it has no state.
         in_use: The fingerprint of the key that encrypts its state.
+        retired: The fingerprints of the keys that this replication no longer uses, whatever that state says.
     """
 
     fingerprints: tuple[str, ...]
     in_use: str
+    retired: tuple[str, ...] = ()
+
+    @property
+    def usable(self) -> tuple[str, ...]:
+        """The fingerprints of its keys that are not retired."""
+        return tuple(each for each in self.fingerprints if each not in self.retired)
+
+    def find_needed(self, keyring: Keyring) -> set[str]:
+        """Return the fingerprints of the keys that either site uses for the replication."""
+        if not self.fingerprints:
+            return set()
+        own = keyring.fingerprints[find_shared_key(keyring, [self.usable])]
+        # The other site changes to its active key as soon as it learns that this site has it.
+        return {own, *({self.in_use, self.fingerprints[0]} - set(self.retired))}
 
 
 class SiteKeys:
@@ -38,8 +56,18 @@ class SiteKeys:
         self._lock = asyncio.Lock()
         self._records: dict[str, PeerKeys] | None = None
 
+    async def learn(self, replication: str, keyring: Keyring, fingerprints: tuple[str, ...], in_use: str) -> PeerKeys:
+        """Record what the other site's state says about its keys, retire the unused ones, and return the record."""
+        previous = (await self._load()).get(replication)
+        keys = PeerKeys(fingerprints, in_use, previous.retired if previous else ())
+        unused = set(fingerprints) - keys.find_needed(keyring) - {keyring.fingerprints[keyring.active]}
+        retired = unused.union(keys.retired).intersection(keyring.fingerprints.values())
+        keys = PeerKeys(fingerprints, in_use, tuple(sorted(retired)))
+        await self.note(replication, keys if fingerprints or retired else None)
+        return keys
+
     async def note(self, replication: str, keys: PeerKeys | None) -> None:
-        """Record the keys of a replication's other site. None means that there is no such site."""
+        """Replace the record of a replication. None deletes it."""
         records = await self._load()
         if records.get(replication) == keys:
             return
@@ -57,17 +85,16 @@ class SiteKeys:
     async def choose_key(self, keyring: Keyring, replication: str = "") -> str:
         """Return the name of a key that the other site of `replication` has, or that all other sites have."""
         records = await self._load()
-        return find_shared_key(
-            keyring, [each.fingerprints for name, each in records.items() if replication in ("", name)]
-        )
+        peers = [each for name, each in records.items() if replication in ("", name) and each.fingerprints]
+        # A key that one replication has retired may still be the only one that the other site of another one has.
+        retired = {key for key in keyring.fingerprints.values() if all(key in each.retired for each in peers)}
+        return find_shared_key(keyring, [set(each.fingerprints) - retired for each in peers])
 
     async def count_uses(self, keyring: Keyring) -> Counter[str]:
         """Return how many replications need each key of the keyring, by its name."""
         uses = Counter[str]()
         for keys in (await self._load()).values():
-            own = keyring.fingerprints[find_shared_key(keyring, [keys.fingerprints])]
-            # The other site changes to its active key as soon as it learns that this site has it.
-            needed = {own, keys.in_use, keys.fingerprints[0]}
+            needed = keys.find_needed(keyring)
             uses.update(name for name, fingerprint in keyring.fingerprints.items() if fingerprint in needed)
         return uses
 
