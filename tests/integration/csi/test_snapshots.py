@@ -26,6 +26,7 @@ from curve_storage.errors import AlreadyExists, CurveError, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB
 from testkit.docs.documents import ROOT, blocks
+from testkit.installation.install import NAMESPACE
 from testkit.installation.workload import claim, late_binding_class, volume_snapshot
 from tests.integration.csi.installation import BLOCK, LocalInstallation, installed
 from tests.support.control_plane import program
@@ -242,6 +243,41 @@ def test_damaged_backup_object_is_named_and_the_claim_stays_pending(site: LocalI
     site.plane.apply(claim("copy", snapshot="damaged"))
     site.until("an event names the object", lambda: data.name in site.kubectl("get", "events"))
     assert site.get("pvc", "copy")["status"]["phase"] == "Pending"
+
+
+def test_naming_a_bucket_backs_up_a_claim_and_a_failed_backup_does_not_block_its_deletion(
+    site: LocalInstallation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (values,) = [each.text for each in blocks(ROOT / "docs/how-to/back-up.md") if "secretName:" in each.text]
+    (site.directory / "values.yaml").write_text(values)
+    # No node could run the Job of the chart's hook.
+    site.guides.follow("back-up", "Set the backup target", {"--values": "--no-hooks --reuse-values --values"})
+    secret = ("secret/curve-keys", f"--namespace={NAMESPACE}")
+    site.until(
+        "the keyring is protected",
+        lambda: "would drop" in site.plane.kubectl("delete", *secret, "--dry-run=server").stderr,
+    )
+    site.kubectl("patch", *secret, '--patch={"stringData": {"AWS_SECRET_ACCESS_KEY": "changed"}}')
+    monkeypatch.setenv("KUBECONFIG", site.kubeconfig("curve-operator"))
+
+    async def run_round(night: int) -> dict[str, Any]:
+        async with connect() as kube:
+            await reconcile.reconcile_all(kube, datetime.now(UTC) + timedelta(days=night))
+        return site.get("curvesnapshotschedule/curve-backup-default")["status"]
+
+    site.until("the run has succeeded", lambda: asyncio.run(run_round(1)).get("lastSuccessfulTime"))
+    (backup,) = [each["metadata"]["name"] for each in site.get("volumesnapshots")["items"]]
+
+    site.kubectl("patch", "vsclass/curve-backup", "--type=merge", '--patch={"parameters": {"unknown": "value"}}')
+    try:
+        site.until("the run has failed", lambda: "is not supported" in asyncio.run(run_round(2)).get("message", ""))
+        site.kubectl("delete", "pvc/data", "--wait=false")
+        assert any("snapshot" in each for each in site.get("pvc/data")["metadata"]["finalizers"])
+        site.until("the PVC is deleted", lambda: asyncio.run(run_round(2)) and not site.get("pvc")["items"])
+    finally:
+        site.kubectl("patch", "vsclass/curve-backup", "--type=merge", '--patch={"parameters": {"unknown": null}}')
+    site.plane.apply(claim("copy", snapshot=backup))
+    assert site.read("copy") == "first"
 
 
 def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(

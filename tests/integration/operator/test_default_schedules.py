@@ -101,11 +101,14 @@ class Site:
         for _ in range(count):
             self.now += timedelta(days=1)
             await self.run_round()
-            for each in await self.admin.list_all(VolumeSnapshot):
-                if not each.status.ready_to_use:
-                    ready = {"status": {"readyToUse": True}}
-                    await self.admin.patch(VolumeSnapshot, each.name, each.namespace, ready, subresource="status")
+            await self.complete_backups()
             await self.run_round()
+
+    async def complete_backups(self) -> None:
+        for each in await self.admin.list_all(VolumeSnapshot):
+            if not each.status.ready_to_use:
+                ready = {"status": {"readyToUse": True}}
+                await self.admin.patch(VolumeSnapshot, each.name, each.namespace, ready, subresource="status")
 
     async def list_backups(self, namespace: str) -> list[tuple[str, str]]:
         """Return the PVC and the class of each VolumeSnapshot."""
@@ -197,6 +200,7 @@ async def test_naming_a_bucket_backs_up_old_claims_at_once_and_removing_it_delet
     await site.set_target({**TARGET, "defaultSchedule": {"keep": 1}})
     await site.run_round()
     assert len(await site.list_backups(shop)) == 1
+    await site.complete_backups()
 
     for backup in (None, {**TARGET, "defaultSchedule": {"enabled": False}}):
         await site.set_target(backup)
@@ -246,6 +250,43 @@ async def test_tenant_cannot_stop_or_shorten_the_default_schedule_but_can_copy_i
     await site.pass_nights()
     assert await site.read_phases(shop) == {"copy": "Active", DEFAULT: "Active"}
     assert len(await site.list_backups(shop)) == 11
+
+
+async def test_schedule_that_makes_no_backups_does_not_take_a_claim_over_for_long(site: Site) -> None:
+    await site.set_target({**TARGET, "defaultSchedule": {"keepDeletedDays": 1}})
+    half_a_year = f"0 0 1 {(site.now.month + 5) % 12 + 1} *"
+    specs = [{"schedule": "@daily", "timeZone": "Europe/Berlim"}, {"schedule": half_a_year}]
+    for _ in specs:
+        await site.add_claim(await site.add_namespace(), "data")
+    await site.pass_nights()
+    for shop, spec in zip(site.namespaces, specs, strict=True):
+        spec["volumeSnapshotClassName"] = "curve-backup"
+        await site.create(CurveSnapshotSchedule, {"name": "own", "namespace": shop}, spec=spec)
+    await site.run_round()
+    await site.pass_nights(9)
+    # The default schedule has left out one night, in which the other one was less than two days old.
+    assert [len(await site.list_backups(shop)) for shop in site.namespaces] == [9, 9]
+
+
+async def test_unfinished_backups_are_deleted_when_no_run_will_replace_them(site: Site) -> None:
+    """Kubernetes does not delete a PVC while one of its VolumeSnapshots is not ready."""
+    shop = await site.add_namespace()
+    await site.add_claim(shop, "deleted", finalizers=["example.com/hold"])
+    await site.add_claim(shop, "kept")
+    await site.pass_nights()
+    site.now += timedelta(days=1)
+    await site.run_round()
+    for each in await site.admin.list_all(VolumeSnapshot, shop):
+        if not each.status.ready_to_use:
+            failed = {"status": {"readyToUse": False, "error": {"message": "the bucket does not exist"}}}
+            await site.admin.patch(VolumeSnapshot, each.name, shop, failed, subresource="status")
+
+    await site.admin.delete(PersistentVolumeClaim, "deleted", shop)
+    await site.run_round()
+    assert [claim for claim, _ in await site.list_backups(shop)] == ["deleted", "kept", "kept"]
+    await site.set_target(None)
+    await site.run_round()
+    assert [each.status.ready_to_use for each in await site.admin.list_all(VolumeSnapshot, shop)] == [True, True]
 
 
 async def test_full_quota_costs_the_oldest_volume_snapshot_and_not_the_next_backup(site: Site) -> None:

@@ -16,26 +16,31 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import msgspec
 
+from curve_kube import selectors
 from curve_kube.client import KubeClient
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.custom import CurveCluster, CurveReplication, CurveSnapshotSchedule
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import LabelSelector
-from curve_kube.objects.snapshots import VolumeSnapshotClass
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.api.backup import DefaultSchedule
 from curve_operator.api.snapshot_schedule import ScheduleSpec
 from curve_operator.controllers.snapshot_schedule.kube_objects import BoundVolume, ListedSchedule, summarize_schedule
+from curve_operator.controllers.snapshot_schedule.observed import LABEL_SCHEDULE
+from curve_operator.controllers.snapshot_schedule.retention import timestamp
 from curve_operator.metrics import CLAIMS_NEEDING_BACKUP, OPTED_OUT_CLAIMS
 from curve_operator.schedule_coverage import Candidate, OptOuts, assign_schedules
 from curve_storage.diagnosis.kube import BACKUP, Claim, Schedule
 
 _MAX_NAME_LENGTH = 63
+_MAX_TIME_WITHOUT_SUCCESS = timedelta(days=2)
+"""How long a tenant's schedule may fail, or wait for its first run, before the default one backs up its PVCs."""
 
 
 @dataclass(frozen=True)
@@ -110,10 +115,14 @@ def _build_spec(backup: Mapping[str, object] | None, class_name: str) -> Schedul
 
 
 async def find_defaults(
-    kube: KubeClient, clusters: Clusters, schedules: Sequence[ListedSchedule], volumes: Mapping[str, BoundVolume]
+    kube: KubeClient,
+    clusters: Clusters,
+    schedules: Sequence[ListedSchedule],
+    volumes: Mapping[str, BoundVolume],
+    now: datetime,
 ) -> Defaults:
     """Find the PVCs that the default schedules must back up, and publish in metrics which PVCs need backups."""
-    own = _find_own_schedules(clusters, schedules)
+    own = _find_own_schedules(clusters, (each for each in schedules if not _has_stalled(each.resource, now)))
     claims = await _list_claims(kube, clusters, volumes, own) if clusters.by_driver else {}
     result = Defaults({each.schedule_name: each.spec for each in clusters.by_driver.values() if each.spec})
     CLAIMS_NEEDING_BACKUP.clear()
@@ -130,6 +139,17 @@ async def find_defaults(
             if cluster.spec and not claim.schedules:
                 result.volumes.setdefault((namespace, cluster.schedule_name), set()).add(claim.persistent_volume)
     return result
+
+
+def _has_stalled(schedule: CurveSnapshotSchedule, now: datetime) -> bool:
+    """Return whether a schedule has long been failing or waiting for its first run.
+
+    If it counted as backing up its PVCs, their default backups would expire and leave them without any.
+    """
+    status = schedule.status
+    is_waiting = status.get("phase") == "Active" and not status.get("lastScheduleTime")
+    since: str = status.get("lastSuccessfulTime") or schedule.metadata.creation_timestamp
+    return (is_waiting or status.get("phase") == "Failing") and since < timestamp(now - _MAX_TIME_WITHOUT_SUCCESS)
 
 
 def _find_own_schedules(clusters: Clusters, schedules: Iterable[ListedSchedule]) -> dict[str, list[Candidate]]:
@@ -195,6 +215,14 @@ async def create_schedule(kube: KubeClient, namespace: str, name: str, spec: Sch
         "spec": spec.model_dump(by_alias=True, exclude_none=True),
     }
     return summarize_schedule(from_manifest(CurveSnapshotSchedule, await kube.create(CurveSnapshotSchedule, manifest)))
+
+
+async def delete_unfinished_backups(kube: KubeClient, namespace: str, name: str) -> None:
+    """Delete the VolumeSnapshots of a default schedule that are not ready, which keep their PVCs from being deleted."""
+    selector = selectors.match_labels({LABEL_SCHEDULE: name})
+    listed = kube.list(VolumeSnapshot, namespace, labels=selector)
+    for unfinished in [each.name async for each in listed if not (each.decode_error or each.status.ready_to_use)]:
+        await kube.delete(VolumeSnapshot, unfinished, namespace)
 
 
 async def enforce_spec(kube: KubeClient, schedule: ListedSchedule, spec: ScheduleSpec) -> ListedSchedule:

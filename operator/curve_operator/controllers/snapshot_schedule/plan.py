@@ -256,7 +256,12 @@ def _find_expired(
             # at first, and the PVC would never be snapshotted at the same instant as the others.
             rooms = (made_room.get(each.name, each.made_room) for each in history)
             limits = [room.kept for room in rooms if room and observed.classes[history[-1].class_name].local]
-            expired += retention.find_surplus(history, min([keep.get(volume, spec.keep), *limits]))
+            surplus = retention.find_surplus(history, min([keep.get(volume, spec.keep), *limits]))
+            # Kubernetes does not delete a PVC that has a failed VolumeSnapshot. No later run will replace these, and
+            # the tenant has not asked for them.
+            if observed.is_default and volume not in observed.bound:
+                surplus += [each for each in history if each.error and each not in surplus]
+            expired += surplus
     return expired
 
 

@@ -92,7 +92,7 @@ async def reconcile_all(kube: KubeClient, now: datetime) -> None:
     schedules = await list_schedules(kube)
     clusters = await _read_clusters(kube)
     volumes = await list_bound_volumes(kube) if schedules or (clusters and clusters.by_driver) else {}
-    wanted = await _find_defaults(kube, clusters, schedules, volumes) if clusters else None
+    wanted = await _find_defaults(kube, clusters, schedules, volumes, now) if clusters else None
     failing = await _create_defaults(kube, wanted, schedules) if wanted else 0
     default_snapshots = 0
     spent: dict[str, float] = defaultdict(float)
@@ -136,10 +136,11 @@ async def _find_defaults(
     clusters: defaults.Clusters,
     schedules: Sequence[ListedSchedule],
     volumes: Mapping[str, BoundVolume],
+    now: datetime,
 ) -> defaults.Defaults | None:
     """Return the default schedules that should exist, or None after a failure."""
     try:
-        return await defaults.find_defaults(kube, clusters, schedules, volumes)
+        return await defaults.find_defaults(kube, clusters, schedules, volumes, now)
     except CurveError as error:
         log.error("failed to find the PVCs that need backups; the default schedules wait", error=str(error))
         return None
@@ -179,6 +180,7 @@ async def _reconcile_default(
         # Without PVCs, it still has to expire their VolumeSnapshots.
         if covered or status.deleted_claims or status.phase != "Active":
             return status
+    await defaults.delete_unfinished_backups(kube, namespace, name)
     await kube.delete(CurveSnapshotSchedule, name, namespace)
     return ScheduleStatus()
 
