@@ -169,6 +169,21 @@ def test_volume_of_a_crashed_writer_becomes_idle_once_its_token_has_expired() ->
 
 
 @slow
+def test_write_of_a_writer_that_returns_after_its_token_has_expired_is_not_missed() -> None:
+    """The writer closes the volume before the next interval, so the replication never sees its session again."""
+    with replicating(INTERVAL) as (a, b):
+        context = a.world.term().context
+        context.config = context.config.model_copy(update={"token_ttl": 2.0 * INTERVAL})
+        device = open_data(a)
+        cut_writer_from_mds(a)
+        wait_until_idle(b)
+        a.world.network.set_cut(set())
+        a.do(device.write(0, b"x" * BLOCK_SIZE))
+        a.do(device.close())
+        expect_in_every_later_point(a, b, "xaaa")
+
+
+@slow
 def test_idle_primary_notices_a_stopped_standby() -> None:
     with replicating(INTERVAL) as (a, b):
         wait_until_idle(b)

@@ -200,7 +200,10 @@ class Sessions:
                     todo="Stop using this session, and reopen the volume on the node that should use it",
                 )
             if not self._is_outdated(session, entry):
-                await self._context.state.commit(session)
+                # A writer that returns may write and close between two readings of the content version, which would
+                # then be equal.
+                changed = [self._with_lost_writer(entry)] if session.write else []
+                await self._context.state.commit(*changed, session)
         if self._is_outdated(session, entry):
             raise Fenced(
                 f"a newer writer has the volume (epoch {entry.epoch}, generation {entry.generation}; "
