@@ -44,7 +44,7 @@ from curve_storage.fs.client.page_cache import MAX_REMEMBERED_FILES, KernelNotif
 from curve_storage.fs.client.unlinked_files import UnlinkedFiles
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.client.write_errors import WriteErrors
-from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, FileLock, Inode, overlap
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, MAX_JOURNALED_DATA, FileLock, Inode, overlap
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
 from curve_storage.fs.protocol.requests.directories import Lookup
@@ -484,13 +484,28 @@ class Filesystem:
                 await file.flush()
 
     async def flush_by_name(self, parent: int, name: bytes) -> None:
-        """Call `flush_for_new_name` for the file that a directory entry refers to, if there is such a file."""
+        """Commit the writes to the file that a directory entry refers to, or to the files below that directory."""
         if self.handles.errors or any(
             file.staging_files or self._may_be_mapped(ino) for ino, file in self.files.items()
         ):
             reply = await self.metadata.query(parent, Lookup(parent, name), expected=_MISSING)
-            if reply.inode is not None:
+            if reply.inode is not None and reply.inode.is_directory:
+                await self._flush_below(reply.inode)
+            elif reply.inode is not None:
                 await self.flush_for_new_name(reply.inode.ino)
+
+    async def _flush_below(self, directory: Inode) -> None:
+        """Commit the staged writes of all files that may be below a directory. Raises an error if that drops any.
+
+        A mount does not know the paths of its files, so these are all files in the same quota directory. Mappings are
+        not written back, because that would empty the page cache of unrelated files.
+        """
+        for file in list(self.files.values()):
+            # A data process does not know the inodes of the files that it has taken over.
+            inode = file.content.inode
+            may_share_quota_dir = inode is None or inode.quota_dir == directory.quota_dir
+            if file.staging_files and may_share_quota_dir and file.ino >> INO_BITS == directory.ino >> INO_BITS:
+                await self.flush(file.ino)
 
     async def flush_for_new_name(self, ino: int) -> None:
         """Commit all that was written to a file, also through mappings, before a rename or link publishes it.

@@ -41,6 +41,11 @@ async def publish(world: Any, mount: Any, how: str) -> None:
     await asyncio.create_task(handler(mount.requests, request, ROOT_INO, memoryview(body(world.node))))
 
 
+async def refuse_writes(command: Any) -> None:
+    if isinstance(command, Write):
+        raise OSError(errno.ENOSPC, "no space")
+
+
 @pytest.mark.parametrize("how", REQUESTS)
 async def test_data_is_stored_before_the_new_name(world: Any, how: str) -> None:
     mount = await mount_with_staged_write(world)
@@ -57,12 +62,34 @@ async def test_data_is_stored_before_the_new_name(world: Any, how: str) -> None:
 
 async def test_rename_fails_if_the_data_cannot_be_stored(world: Any) -> None:
     mount = await mount_with_staged_write(world)
-
-    async def refuse_writes(command: Any) -> None:
-        if isinstance(command, Write):
-            raise OSError(errno.ENOSPC, "no space")
-
     mount.calls.before = refuse_writes
     with pytest.raises(OSError, match="no space"):
         await publish(world, mount, "rename")
     assert world.query(RequestHeader(1, 1, 0), Lookup(ROOT_INO, b"other")).inode.ino != world.node
+
+
+async def rename_directory_of_staged_file(world: Any, before: Any) -> None:
+    """Rename the directory `tmp` to `done` while `tmp/file` has a staged write. `before` is called for each command."""
+    mount = await mount_with_staged_write(world)
+    directory = await mount.files.change_inode(ROOT_INO, CreateInode(ROOT_INO, b"tmp", stat.S_IFDIR, 0, 0, 0, 1), 0)
+    await mount.files.metadata.execute(ROOT_INO, Rename(ROOT_INO, b"file", directory.ino, b"file", 1))
+    mount.calls.before = before
+    request = Request(next(world.numbers), False, 0, 0, 0)
+    await asyncio.create_task(mount.requests._move(request, ROOT_INO, ROOT_INO, [b"tmp", b"done"], 0))
+
+
+async def test_data_is_stored_before_its_directory_is_renamed(world: Any) -> None:
+    sizes = []
+
+    async def record_size(command: Any) -> None:
+        if isinstance(command, Rename):
+            sizes.append(world.query(RequestHeader(1, 1, 0), PeekInode(world.node)).inode.size)
+
+    await rename_directory_of_staged_file(world, record_size)
+    assert sizes == [3]
+
+
+async def test_directory_is_not_renamed_if_the_data_cannot_be_stored(world: Any) -> None:
+    with pytest.raises(OSError, match="no space"):
+        await rename_directory_of_staged_file(world, refuse_writes)
+    assert world.query(RequestHeader(1, 1, 0), Lookup(ROOT_INO, b"done")).errno == errno.ENOENT
