@@ -485,9 +485,8 @@ class Filesystem:
 
     async def flush_by_name(self, parent: int, name: bytes) -> None:
         """Commit the writes to the file that a directory entry refers to, or to the files below that directory."""
-        if self.handles.errors or any(
-            file.staging_files or self._may_be_mapped(ino) for ino, file in self.files.items()
-        ):
+        has_errors = bool(self.handles.errors) or not self.handles.failed_new_name.issuperset(self.handles.inode_errors)
+        if has_errors or any(file.staging_files or self._may_be_mapped(ino) for ino, file in self.files.items()):
             reply = await self.metadata.query(parent, Lookup(parent, name), expected=_MISSING)
             if reply.inode is not None and reply.inode.is_directory:
                 await self._flush_below(reply.inode)
@@ -516,7 +515,7 @@ class Filesystem:
             with self.using(ino) as file:
                 await self._write_back_mappings(file)
                 await file.flush()
-            self._write_errors.raise_for_new_name(ino)
+        self._write_errors.raise_for_new_name(ino)
 
     async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""

@@ -74,10 +74,19 @@ class WriteErrors:
             raise OSError(error_number, os.strerror(error_number))
 
     def raise_for_new_name(self, ino: int) -> None:
-        """Raise the error of a file's writable handle, unless a write or an fsync has returned it."""
-        for handle in self._handles.by_inode.get(ino, ()):
-            if may_write(handle) and handle not in self._handles.failed_write:
+        """Raise the error of a file's writable handle, unless a write or an fsync has returned it.
+
+        If the writers have closed the file, raise the inode's error, because many programs ignore the result of close.
+        That happens only once, so that the damaged file can still be moved away.
+        """
+        handles = self._handles
+        writers = [each for each in handles.by_inode.get(ino, ()) if may_write(each) and each in handles.errors]
+        for handle in writers:
+            if handle not in handles.failed_write:
                 self.raise_for_close(handle)
+        if not writers and (error_number := handles.inode_errors.get(ino)) and ino not in handles.failed_new_name:
+            handles.failed_new_name.add(ino)
+            raise OSError(error_number, os.strerror(error_number))
 
     async def raise_for_sync(self, file: OpenFile, handle: int) -> None:
         """Raise the error in any of the three records. The file's inode must have just been fetched."""

@@ -93,3 +93,19 @@ async def test_directory_is_not_renamed_if_the_data_cannot_be_stored(world: Any)
     with pytest.raises(OSError, match="no space"):
         await rename_directory_of_staged_file(world, refuse_writes)
     assert world.query(RequestHeader(1, 1, 0), Lookup(ROOT_INO, b"done")).errno == errno.ENOENT
+
+
+@pytest.mark.parametrize("how", REQUESTS)
+async def test_new_name_fails_once_for_each_loss_after_the_writer_has_exited(world: Any, how: str) -> None:
+    mount = world.mount(1)
+    await mount.files.change_inode(ROOT_INO, CreateInode(ROOT_INO, b"other", stat.S_IFREG, 0, 0, 0, 1), 0)
+    mount.calls.before = refuse_writes
+    for _ in range(2):
+        handle = await mount.open()
+        await mount.write(b"new", handle=handle)
+        await mount.release(handle)
+        with pytest.raises(OSError, match="No space"):
+            await publish(world, mount, how)
+    await publish(world, mount, how)
+    with pytest.raises(OSError, match="No space"):
+        await mount.sync(await mount.open())
