@@ -32,9 +32,9 @@ from curve_storage.fs.protocol.requests.quotas import SetQuota
 from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice
 from curve_storage.model.snapshot_space import TASK_LABEL
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
-from curve_storage.snapshotclone.steps import directory_reader, task_run
 from curve_storage.snapshotclone.steps import packs as pack_writing
-from curve_storage.snapshotclone.store import directory_packer, directory_unpacker, format, page_grouper
+from curve_storage.snapshotclone.steps import task_run
+from curve_storage.snapshotclone.store import backup_stream, directory_packer, directory_unpacker, format, page_grouper
 from curve_storage.snapshotclone.store.directory_format import Extent, ItemEncoder
 from curve_storage.snapshotclone.tasks.supervisor import Supervisor
 from curve_storage.units import GiB
@@ -54,7 +54,7 @@ def _small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory_packer, "_METADATA_PIECE_BYTES", 100)
     monkeypatch.setattr(page_grouper, "_PAGE_WEIGHT", 12_000)
     monkeypatch.setattr(directory_unpacker, "ITEMS_PER_PAGE", 4)
-    monkeypatch.setattr(directory_reader, "OBJECT_SIZE", 40_000)
+    monkeypatch.setattr(backup_stream, "OBJECT_SIZE", 40_000)
     monkeypatch.setattr(pack_writing, "PACK_BYTES", 40_000)
     monkeypatch.setattr(task_run, "SAVE_INTERVAL_SECONDS", 0.0)
 

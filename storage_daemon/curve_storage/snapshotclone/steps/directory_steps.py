@@ -49,10 +49,11 @@ from curve_storage.proto import filesystems_pb2
 from curve_storage.snapshotclone.state.tasks import TargetVolume, Task
 from curve_storage.snapshotclone.steps import backup_steps
 from curve_storage.snapshotclone.steps.context import IO_TIMEOUT_SECONDS, TermContext
-from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader, declared_tree
+from curve_storage.snapshotclone.steps.directory_reader import DirectoryReader
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.transfers import FilePieces
 from curve_storage.snapshotclone.steps.uploader import PieceReader, Uploader
+from curve_storage.snapshotclone.store.backup_stream import declared_tree
 from curve_storage.snapshotclone.store.directory_packer import Packer
 from curve_storage.snapshotclone.store.file_parts import Part
 from curve_storage.snapshotclone.store.format import BackupHeader

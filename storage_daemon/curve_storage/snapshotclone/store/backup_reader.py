@@ -50,6 +50,7 @@ class BackupReader:
 
     def __init__(self, repository: Repository, index: Index, cache: PageCache | None = None) -> None:
         self.index = index
+        self.where = f"{repository.where}/index/{index.header.id}"
         self._repository = repository
         # The kind of data and its position identify the corresponding page in another backup of the series.
         self._by_key = {(page.content, page.key): page for page in index.pages}
