@@ -204,6 +204,8 @@ async def test_backup_waits_for_an_unreachable_store_and_names_a_lost_object(adm
     store.objects[victim], intact = b"damaged", store.objects[victim]
     # An incremental backup does not read unchanged objects.
     await admin.check_backup(await admin.back_up("two"), admin.files)
+    # This deletes the hold that the restore has left.
+    await admin.service.collect()
     before = set(admin.bucket.objects)
     failed = await admin.service.finish(await admin.start_backup("three", full=True), check=False)
     await admin.service.collect()
@@ -237,7 +239,8 @@ async def test_tasks_keep_their_progress_while_the_bucket_is_unreachable(admin: 
     assert await admin.directories() == [CLAIM]
     bucket.away = False
     await service.finish(task)
-    assert len(uploads) == 6 and await admin.read_files("restored") == admin.files
+    # The restore stores its hold, and each of the six objects once.
+    assert len(uploads) == 7 and await admin.read_files("restored") == admin.files
 
 
 @simulated
