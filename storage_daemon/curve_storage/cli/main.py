@@ -25,6 +25,7 @@ from curve_storage.cli import exits, overview
 from curve_storage.cli.commands import (
     attach,
     backup,
+    backup_export,
     chunk,
     clone,
     dashboard,
@@ -66,6 +67,7 @@ app.add_typer(volume.app, name="volume")
 filesystem.app.command("partitions")(filesystem_partitions.show_partitions)
 filesystem_space.register(filesystem.app)
 app.add_typer(snapshot.app, name="snapshot")
+backup.app.command("export")(backup_export.export)
 app.add_typer(backup.app, name="backup")
 app.add_typer(replication.app, name="replication")
 app.add_typer(key.app, name="key")

@@ -62,7 +62,7 @@ class Keyring:
 
 def fingerprint_of(key: bytes) -> bytes:
     """Return the fingerprint of a key, which is the start of its HKDF-SHA256 (RFC 5869) without a salt."""
-    # The kubectl plugin needs this, and is installed without the package `cryptography`.
+    # The kubectl plugin needs this, and starts faster without the package `cryptography`.
     extracted = hmac.digest(bytes(32), key, "sha256")
     return hmac.digest(extracted, b"curve key fingerprint\x01", "sha256")[:8]
 

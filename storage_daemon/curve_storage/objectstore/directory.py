@@ -26,8 +26,11 @@ from curve_storage.system.atomic_file import fsync_directory
 T = TypeVar("T")
 LISTING_PAGE_SIZE = 10_000
 """The number of names in one page of a listing. It is large because each page rescans whole directories."""
-_CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
-"""The errors for a bad sector, and those with which ext4 and XFS report damage to their own structures."""
+_CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO))
+"""The errors for a bad sector, and those with which ext4 and XFS report damage to their own structures.
+
+macOS, where the `curve` command must run too, lacks EUCLEAN.
+"""
 
 
 def disk_space(directory: Path) -> StoreSpace:

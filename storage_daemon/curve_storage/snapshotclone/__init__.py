@@ -12,5 +12,7 @@ One instance is *active*: it runs all tasks and replications, and hands transfer
 - `state`: the records in etcd, and the holds of running restores.
 - `store`: the objects in the backup store.
 
+`export` is not part of the service. It reads backups through `store` without a cluster, for `curve backup export`.
+
 The *backup store* is the object store that the documentation and the CurveCluster call the *backup target*.
 """

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import os
 import shutil
-import stat
-import struct
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -19,9 +16,10 @@ import pytest
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import kill
 from curve_storage.snapshotclone.store.repository import PREFIX
-from curve_storage.units import KiB, MiB
+from curve_storage.units import MiB
 from testkit.docs.documents import curve_arguments
 from tests.integration.fs.cluster import KEYS, LOG_SIZE, until
+from tests.integration.playground.sample_tree import describe, populate
 from tests.support.s3_server import s3_server
 
 pytestmark = [
@@ -31,46 +29,6 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
 ]
 OPTIONS = PlaygroundOptions(chunkservers=1, sparse=True, files=True, log_size=LOG_SIZE)
-_ACL_ENTRIES = ((0x01, 7, -1), (0x02, 5, 1234), (0x04, 5, -1), (0x10, 5, -1), (0x20, 0, -1))
-ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in _ACL_ENTRIES)
-
-
-def populate(top: Path) -> None:
-    (nested := top / "a/b").mkdir(parents=True)
-    os.setxattr(nested, "system.posix_acl_default", ACL)
-    for number in range(200):
-        (nested / str(number)).write_bytes(os.urandom(number * 200))
-    (large := top / "large").write_bytes(os.urandom(41 * MiB))
-    with (top / "sparse").open("wb", buffering=0) as sparse:
-        for offset in (0, 50 * KiB, 64 * MiB - 9):
-            os.pwrite(sparse.fileno(), os.urandom(100 * KiB), offset)
-            os.fsync(sparse.fileno())
-        sparse.truncate(64 * MiB + 5)
-        sparse.truncate(65 * MiB)
-    os.link(large, nested / "link")
-    os.symlink("../nowhere", top / os.fsdecode(b"not-utf-8-\xff"))
-    os.mkfifo(top / "fifo")
-    for path in (top, large):
-        os.chown(path, 1234, 5678)
-        os.chmod(path, 0o6751)
-        os.setxattr(path, "user.note", b"\0binary")
-        os.utime(path, ns=(123_456_789, 987_654_321))
-
-
-def describe(top: Path) -> dict[Path, tuple[Any, ...]]:
-    found = {}
-    first_names = {}
-    for path in sorted([top, *top.rglob("*")]):
-        name = path.relative_to(top)
-        info = path.lstat()
-        if stat.S_ISLNK(info.st_mode):
-            content: Any = os.readlink(path)
-        else:
-            digest = stat.S_ISREG(info.st_mode) and hashlib.sha256(path.read_bytes()).hexdigest()
-            content = digest, {each: os.getxattr(path, each) for each in os.listxattr(path)}
-        attributes = info.st_mode, info.st_uid, info.st_gid, info.st_nlink, info.st_atime_ns, info.st_mtime_ns
-        found[name] = *attributes, first_names.setdefault(info.st_ino, name), content
-    return found
 
 
 def test_killed_upload_resumes_and_a_new_cluster_restores_the_files_from_the_bucket(

@@ -36,7 +36,7 @@ LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
 SYSTEM = {
     ".", "base64", "blockdev", "cat", "cp", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
     "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
-    "systemctl", "umask", "umount", "useradd", "pipx", "curl", "jq", "date", "velero", "xargs", "cosign",
+    "systemctl", "umask", "umount", "useradd", "pipx", "curl", "jq", "date", "velero", "xargs", "cosign", "tar",
 }  # fmt: skip
 
 

@@ -67,6 +67,7 @@ NOTHING_TO_LOSE = {
     "curve_storage/volumehost/worker/memory_protection.py": "a setting of the kernel",
     "curve_storage/volumehost/worker/saved_requests.py": "unacknowledged requests, kept only during a handover",
     "curve_storage/system/syscalls.py": "only wraps system calls",
+    "curve_storage/snapshotclone/export/output_file.py": "a copy of a backup for the user, which Curve never reads",
     "curve_kubectl/probe.py": "temporary files for measurements",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
     "curve_storage/startup/tls_mode.py": "a setting; if it is damaged, connections are encrypted",

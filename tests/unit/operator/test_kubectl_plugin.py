@@ -31,18 +31,10 @@ from curve_storage.crypto import keyring
 from curve_storage.diagnosis import kube, samples
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.errors import CurveError, Unavailable
+from tests.support.laptop import WITHOUT_LINUX
 from tests.unit.diagnosis.states import with_dead_nodes
 
-AS_ON_MACOS = """
-import fcntl, mmap, os, select, socket, sys, time
-for module, names in {
-    os: "O_DIRECT O_PATH O_TMPFILE O_NOATIME eventfd fdatasync getxattr memfd_create pidfd_open pipe2 posix_fadvise "
-    "posix_fallocate sched_getaffinity splice",
-    fcntl: "F_SETPIPE_SZ", mmap: "MAP_POPULATE", select: "epoll", time: "CLOCK_BOOTTIME",
-    socket: "SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT",
-}.items():
-    for name in names.split():
-        delattr(module, name)
+AS_ON_MACOS = f"""{WITHOUT_LINUX}
 import curve_kubectl.main
 print(*sys.modules)
 """
