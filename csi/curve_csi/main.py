@@ -17,6 +17,7 @@ from typing import cast
 import uvloop
 from grpc import aio
 
+from curve_csi.auto_restore.controller import AutoRestore
 from curve_csi.block import driver as block
 from curve_csi.fs import driver as fs
 from curve_csi.host.volumehost_client import VolumeHostClient
@@ -74,6 +75,9 @@ class Driver:
         self._registrations: list[Registration] = []
         self._certificate: NodeCertificate | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
+        # Every replication needs block volumes, so the block driver's process handles the PVCs of both drivers.
+        # `kind` is also "block" in a process that serves both.
+        self._is_replicating = bool(options.replication_namespace) and options.kind == "block"
 
     async def start(self) -> None:
         options = self._options
@@ -81,10 +85,9 @@ class Driver:
             self._cluster = Cluster(self._load_client_config())
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(create_recovery(options, self._cluster).run()))
-            # Every replication needs block volumes, so the block driver's process handles the PVCs of both drivers.
-            # `kind` is also "block" in a process that serves both.
-            if options.replication_namespace and options.kind == "block":
+            if self._is_replicating or options.cluster_resource:
                 self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
+            if self._kube is not None and self._is_replicating:
                 drivers = {each.kind: each.driver for each in options.for_each_driver()}
                 replications = ReplicationController(self._kube, self._cluster, options.replication_namespace, drivers)
                 self._background_tasks.append(asyncio.create_task(replications.run()))
@@ -133,8 +136,12 @@ class Driver:
         if self._cluster is not None:
             controller, background_tasks = services.controller(options, self._cluster, self._nodes)
             self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
-            if self._kube is not None:
-                # With replication, a guard intercepts the calls that concern replicated PVCs.
+            if self._kube is not None and options.cluster_resource:
+                restoring = AutoRestore(controller, self._kube, self._cluster, options)
+                controller = cast(csi_pb2_grpc.ControllerServicer, restoring)
+            if self._kube is not None and self._is_replicating:
+                # A guard intercepts the calls that concern replicated PVCs. It sees them first, because replicated data
+                # is newer than a backup.
                 kind = BlockGuard if options.kind == "block" else SharedGuard
                 guard = kind(controller, self._kube, options.replication_namespace, self._cluster, options.driver)
                 controller = cast(csi_pb2_grpc.ControllerServicer, guard)

@@ -42,6 +42,7 @@ class Options:
     recover: dict[str, str] = field(default_factory=dict)
     node_loss_after: float = 0.0
     replication_namespace: str = ""
+    cluster_resource: str = ""
 
     def for_each_driver(self) -> list[Options]:
         """Return the options of each driver that the process serves, with its own kind, name and endpoint."""
@@ -137,6 +138,12 @@ def parse(arguments: list[str]) -> Options:
     parser.add_argument(
         "--replication-namespace", default="", help="carry out the CurveReplications in this namespace (controller)"
     )
+    parser.add_argument(
+        "--cluster-resource",
+        default="",
+        metavar="NAMESPACE/NAME",
+        help="fill new PVCs from the backups that spec.backup.restoreFrom of this CurveCluster names (controller)",
+    )
     parser.add_argument("--log-level", default="info")
     found = parser.parse_args(arguments)
     nodes = {name: zone for name, _, zone in (entry.partition("=") for entry in found.node)}
@@ -167,6 +174,7 @@ def parse(arguments: list[str]) -> Options:
         recover={kind: name for kind, _, name in (entry.partition("=") for entry in found.recover)},
         node_loss_after=found.node_loss_after,
         replication_namespace=found.replication_namespace,
+        cluster_resource=found.cluster_resource,
     )
     if any(kind not in KINDS or not name for kind, name in options.recover.items()):
         raise ConfigError(

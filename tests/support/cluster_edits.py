@@ -192,7 +192,8 @@ EDITS = (
     Edit("encryption", {"secretName": "keys"}, why=f"the MDS and {BACKUP}"),
     Edit(
         "backup",
-        {"metadata": {"intervalSeconds": 600, "keep": 3}, "defaultSchedule": DEFAULT_SCHEDULE, "s3": TO_S3},
+        {"metadata": {"intervalSeconds": 600, "keep": 3}, "defaultSchedule": DEFAULT_SCHEDULE, "s3": TO_S3}
+        | {"restoreFrom": {"clusterId": "former", "at": "2027-01-31T12:00Z"}},
         why=BACKUP,
     ),
     Edit("etcd.volumeClaim.size", "8Gi", "etcd.volumeClaim cannot change"),

@@ -490,6 +490,24 @@ spec:
                       timeZone: UTC
                       keep: 14
                       keepDeletedDays: 30
+                  restoreFrom:
+                    description: A former cluster. Each new PVC is filled once from that cluster's newest backup
+                      of its namespace and name.
+                    properties:
+                      clusterId:
+                        description: The status.clusterId of the former cluster. It has no effect in the cluster
+                          that has this ID
+                        maxLength: 100
+                        pattern: ^[A-Za-z0-9_-]+$
+                        type: string
+                      at:
+                        maxLength: 25
+                        pattern: ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}(:[0-9]{2})?(Z|[+-][0-9]{2}:[0-9]{2})$
+                        type: string
+                        description: Ignore the backups after this time, such as 2027-01-31T12:00Z
+                    required:
+                    - clusterId
+                    type: object
                 required:
                 - s3
                 type: object

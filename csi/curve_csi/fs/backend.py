@@ -122,10 +122,12 @@ class FilesystemBackend:
         async with self.access(volume.filesystem) as metadata:
             await quotas.set_labels(metadata, await quotas.get(metadata, volume.filesystem, volume.directory), labels)
 
-    async def require_filesystem(self, name: str) -> None:
-        """Raise FailedPrecondition if the file system that a StorageClass names does not exist."""
+    async def require_filesystem(self, name: str) -> pb.Filesystem:
+        """Return the file system that a StorageClass names. Raises FailedPrecondition if it does not exist."""
         try:
-            await self.cluster.mds.filesystems.Get(pb.NameRequest(name=name), timeout=MDS_TIMEOUT)
+            found: pb.Filesystem = await self.cluster.mds.filesystems.Get(
+                pb.NameRequest(name=name), timeout=MDS_TIMEOUT
+            )
         # The provisioner would interpret NOT_FOUND as a missing snapshot.
         except NotFound as error:
             raise FailedPrecondition(
@@ -133,6 +135,7 @@ class FilesystemBackend:
                 where="parameters.filesystem",
                 todo="Check `kubectl get curvefilesystems -A`; the PVC is bound as soon as the file system exists",
             ) from error
+        return found
 
     async def find_directory(self, volume: VolumeId) -> QuotaDirectory | None:
         """Return a volume's quota directory, or None if it has none or its file system does not exist."""

@@ -19,6 +19,7 @@ from curve_csi.block import capabilities, io_limits, parameters, volume_id
 from curve_csi.block.backend import MDS_TIMEOUT, NAME_LABEL, BlockBackend
 from curve_csi.fs import volume_id as fs_id
 from curve_csi.fs.backend import FilesystemBackend
+from curve_csi.kube.claims import read_claim
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.replication import claims, provisioning, resources
 from curve_csi.replication.drills import DRILL_LABEL
@@ -28,13 +29,12 @@ from curve_csi.spec import capacity, topology
 from curve_csi.spec.labels import CREATOR_LABEL, claim_labels
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveReplication
-from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.replication import ClaimStatus
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import quotas
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.telemetry.claims import NOT_PRIMARY, claim_of
+from curve_storage.telemetry.claims import NOT_PRIMARY
 from curve_storage.untrusted import shell_word
 
 
@@ -58,22 +58,10 @@ class Guard:
     async def _list_replications(self) -> list[CurveReplication]:
         return await self._kube.list_all(CurveReplication, self._namespace, strict=True, missing_ok=True)
 
-    async def _read_claim(self, request: csi.CreateVolumeRequest) -> PersistentVolumeClaim | None:
-        """Return the PVC for which a request was made, or None if it names none or that PVC is gone.
-
-        The provisioner repeats the request of a deleted PVC in order to delete the result. A new PVC may have the same
-        name by then, so the UID is compared too.
-        """
-        namespace, name, _ = claim_of(claim_labels(request.parameters))
-        claim = await self._kube.get(PersistentVolumeClaim, name, namespace) if name else None
-        # The request is named `pvc-UID`. The provisioner can be told to shorten the UID, so only a part is compared.
-        part_of_uid = request.name.rpartition("-")[2]
-        return claim if claim and part_of_uid in claim.uid.replace("-", "") else None
-
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         response: csi.CreateVolumeResponse
         # A request without a PVC, or one for which `choose_source` finds no entry, gets an ordinary volume.
-        if claim := await self._read_claim(request):
+        if claim := await read_claim(self._kube, request):
             try:
                 source = provisioning.choose_source(await self._list_replications(), claim)
             except FailedPrecondition as error:

@@ -37,12 +37,29 @@ class DefaultSchedule(ApiModel):
     )
 
 
+class RestoreFrom(ApiModel):
+    """A former cluster. Each new PVC is filled once from that cluster's newest backup of its namespace and name."""
+
+    cluster_id: str = Field(
+        max_length=100,
+        pattern=r"^[A-Za-z0-9_-]+$",
+        description="The status.clusterId of the former cluster. It has no effect in the cluster that has this ID",
+    )
+    at: str | None = Field(
+        default=None,
+        max_length=25,
+        pattern=r"^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}(:[0-9]{2})?(Z|[+-][0-9]{2}:[0-9]{2})$",
+        description="Ignore the backups after this time, such as 2027-01-31T12:00Z",
+    )
+
+
 class Backup(ApiModel):
     """The target for the backups of volumes, shared files and the cluster's metadata."""
 
     s3: S3Bucket = Field(description="S3 bucket outside this cluster")
     metadata: MetadataBackups = MetadataBackups()
     default_schedule: DefaultSchedule = DefaultSchedule()
+    restore_from: RestoreFrom | None = None
 
 
 class Encryption(ApiModel):

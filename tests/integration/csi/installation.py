@@ -24,6 +24,7 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.workloads import Deployment
 from curve_kubectl import restore
 from curve_kubectl.client import Kubectl
+from curve_operator.names import ANNOTATION_OPERATOR
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
@@ -96,7 +97,8 @@ class LocalInstallation:
     def _start_drivers(self, prefixes: list[str]) -> None:
         sockets = {prefix: self.directory / f"{prefix}csi.sock" for prefix in prefixes}
         options = [f"--{prefix}endpoint=unix:{socket}" for prefix, socket in sockets.items()]
-        options += [each for each in self._arguments("curve-csi-controller", "driver") if "--replication" in each]
+        from_chart = self._arguments("curve-csi-controller", "driver")
+        options += [each for each in from_chart if each.startswith(("--replication", "--cluster-resource"))]
         options += [f"--client={self.layout.client_file}", f"--node={NODE}"]
         kubeconfig = self.kubeconfig("curve-csi-controller")
         self.start("driver", sys.executable, "-m", "curve_csi", "controller", *options, KUBECONFIG=kubeconfig)
@@ -120,8 +122,10 @@ class LocalInstallation:
     def start_operator(self) -> None:
         arguments = (*self._arguments("curve-operator", "operator"), "--http=127.0.0.1:0", "--image=curve:1")
         kubeconfig = self.kubeconfig("curve-operator")
-        # The playground replaces these, and reconciling them would only cost time.
-        self.kubectl("delete", "curvefilesystems,curveclusters", "--all", "-n", NAMESPACE)
+        # The playground replaces these, and reconciling them would only cost time. The drivers read the CurveCluster.
+        self.kubectl("delete", "curvefilesystems", "--all", "-n", NAMESPACE)
+        ignored = {"metadata": {"annotations": {ANNOTATION_OPERATOR: "other/operator"}}, "spec": {"backup": None}}
+        self.kubectl("patch", "curvecluster/curve", "-n", NAMESPACE, "--type=merge", f"--patch={json.dumps(ignored)}")
         self.start("operator", sys.executable, "-m", "curve_operator.main", *arguments, KUBECONFIG=kubeconfig)
 
     def _start_container(self, deployment: str, name: str, binary: str, *more: str) -> None:

@@ -251,9 +251,10 @@ def run_scenario(
     encrypted: bool = False,
     copysets: int = 2,
     min_external_bytes: int = MIN_BYTES,
+    seed: int = 5,
 ) -> None:
     """Run a scenario on a new cluster of three chunkservers, and raise its exception."""
-    world = World(5)
+    world = World(seed)
     world.storm = False
     world.pool_files = pool_files
     world.min_external_bytes = min_external_bytes

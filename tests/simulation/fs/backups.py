@@ -144,9 +144,11 @@ class FilesAdministrator(Administrator):
         await self.until("the store is empty", lambda: self.world.store.objects.keys() == {MARKER_NAME})
 
 
-def run_scenario(scenario: Callable[[FilesAdministrator], Awaitable[None]], *, encrypted: bool = False) -> None:
+def run_scenario(
+    scenario: Callable[[FilesAdministrator], Awaitable[None]], *, encrypted: bool = False, seed: int = 5
+) -> None:
     """Run a scenario on a new cluster of three metaservers, and raise its exception."""
-    world = FilesWorld(5)
+    world = FilesWorld(seed)
     world.storm = False
     if encrypted:
         world.rotate_key()

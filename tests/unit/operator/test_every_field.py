@@ -21,7 +21,7 @@ from tests.support.cluster_edits import FILESYSTEM_EDITS
 # These tests compute hundreds of plans. That takes seconds on an idle machine, but much longer on a busy one.
 pytestmark = pytest.mark.timeout(600)
 SCHEMA = structural(ClusterSpec, defaults=False)
-WORDS = ("n0", "/srv/data", "4Gi", "vdb", "@daily", "http://s3")
+WORDS = ("n0", "/srv/data", "4Gi", "vdb", "@daily", "http://s3", "2027-01-31T12:00Z")
 Path = tuple[str, ...]
 
 

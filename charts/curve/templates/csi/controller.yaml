@@ -43,6 +43,7 @@ spec:
         - --recover={{ $kind }}={{ $name }}
         {{- end }}
         - --replication-namespace={{ $.Release.Namespace }}
+        - --cluster-resource={{ $.Release.Namespace }}/{{ $.Values.cluster.name }}
         - --mounts-dir={{ include "curve.csi.dataDir" $ }}/filesystems
         - --node-loss-after={{ $.Values.csi.nodeLoss.enabled | ternary (int $.Values.csi.nodeLoss.afterSeconds) 0 }}
         - --http=0.0.0.0:{{ $.Values.csi.controller.httpPort }}

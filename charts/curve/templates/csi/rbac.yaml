@@ -114,11 +114,16 @@ rules:
   verbs: [list]
 {{- end }}
 {{- include "curve.boundRole" (merge (dict "kind" "Role" "name" "curve-csi-controller" "namespace" .Release.Namespace) $controller) }}
-# The sidecars need this for leader election and for publishing capacity, and the driver for replications.
+# The sidecars need this for leader election and for publishing capacity, and the driver for replications. The
+# driver also reads from which former cluster new PVCs are restored, and records those restores in Leases.
 rules:
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, list, watch, create, patch, update, delete]
+- apiGroups: [operator.curve.io]
+  resources: [curveclusters]
+  resourceNames: [{{ .Values.cluster.name | quote }}]
+  verbs: [get]
 - apiGroups: [operator.curve.io]
   resources: [curvereplications]
   verbs: [list]

@@ -108,8 +108,8 @@ async def describe_source(context: TermContext, path: str, snapshot_name: str) -
         )
     async with admin_access(context.cluster, filesystem) as (grant, metadata):
         if not snapshot_name:
-            # This raises if the directory does not exist.
-            await quotas.get(metadata, filesystem, directory)
+            # As for a block volume, the labels tell which PVC a manual backup is of.
+            header = replace(header, volume_labels=dict((await quotas.get(metadata, filesystem, directory)).labels))
         elif snapshot := await catalog.find(metadata, snapshot_name):
             header = _with_snapshot(header, snapshot)
         else:

@@ -41,6 +41,7 @@ from curve_storage.errors import Corruption
 from curve_storage.fs.protocol.model import Number
 from curve_storage.model import volume_properties
 from curve_storage.model.backup_series import series_for
+from curve_storage.model.backup_series import series_of as series_of
 from curve_storage.model.lost_ranges import LostText
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB, KiB, MiB
@@ -255,12 +256,6 @@ def make_id(random: bytes, cluster_id: str, volume_id: int | str, volume_created
 
 def is_id(text: str) -> bool:
     return _ID.fullmatch(text) is not None
-
-
-def series_of(backup_id: str) -> str:
-    """Return the part of a backup ID that all backups of one volume have in common. Only those share stored data."""
-    # These are the last two groups of the UUID, which hold its last eight bytes.
-    return backup_id[19:].replace("-", "")
 
 
 def uploader_of(backup_id: str) -> bytes:

@@ -21,6 +21,7 @@ spec:
   backup:
     metadata: {intervalSeconds: 600, keep: 9}
     defaultSchedule: {enabled: false, schedule: "@weekly", timeZone: Europe/Berlin, keep: 9, keepDeletedDays: 90}
+    restoreFrom: {clusterId: former, at: "2027-01-31T12:00Z"}
     s3: {bucket: backups, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
          caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 labels: {example.com/mark: labelled}
