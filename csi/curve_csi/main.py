@@ -21,6 +21,7 @@ from curve_csi.auto_restore.controller import AutoRestore
 from curve_csi.block import driver as block
 from curve_csi.fs import driver as fs
 from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_csi.kube.claim_recorder import ClaimRecorder
 from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.kube.nodes import create_node_directory
 from curve_csi.options import Options, parse
@@ -85,6 +86,8 @@ class Driver:
             self._cluster = Cluster(self._load_client_config())
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(create_recovery(options, self._cluster).run()))
+                kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
+                self._background_tasks.append(asyncio.create_task(ClaimRecorder(kube, options.recover.values()).run()))
             if self._is_replicating or options.cluster_resource:
                 self._kube = KubeClient(DirectConnection(credentials.in_cluster_or_kubeconfig()))
             if self._kube is not None and self._is_replicating:

@@ -220,13 +220,17 @@ class KubeClient:
                     raise decoding.parse(bytes(event.object), Status).to_error(path)
                 yield WatchEvent(event.type, decode_and_warn(kind, bytes(event.object)))
 
-    async def create(self, kind: type[KubeObject], manifest: Manifest, *, dry_run: bool = False) -> Manifest:
+    async def create(
+        self, kind: type[KubeObject], manifest: Manifest, *, dry_run: bool = False, manager: str = ""
+    ) -> Manifest:
         """Create an object in the namespace that its manifest names, and return it as it was stored.
 
-        With `dry_run`, the API server only checks that it would accept the object.
+        With `dry_run`, the API server only checks that it would accept the object. `manager` is the name under which
+        it records who has set the fields.
         """
         path = _collection_path(kind, manifest.get("metadata", {}).get("namespace", ""))
-        return await self._change("POST", path, manifest, query={"dryRun": "All"} if dry_run else None)
+        query = ({"dryRun": "All"} if dry_run else {}) | ({"fieldManager": manager} if manager else {})
+        return await self._change("POST", path, manifest, query=query)
 
     async def apply(self, kind: type[KubeObject], manifest: Manifest, manager: str) -> Manifest:
         """Apply the manifest server-side, taking over any of its fields that other managers own."""

@@ -7,16 +7,16 @@ therefore copied: each object is built from a fixed set of validated fields.
 from __future__ import annotations
 
 import hashlib
-import json
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import msgspec
 
+from curve_kube import claim_record
+from curve_kube.claim_record import ClaimRecord
 from curve_operator import names
 from curve_storage.errors import InvalidArgument
 from curve_storage.telemetry.claims import MANIFEST_LABEL, NAMESPACE_UID_LABEL
@@ -24,45 +24,10 @@ from curve_storage.units import MiB, format_quantity
 
 RESTORED_LABEL = "csi.curve.io/restored"
 """The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
-_HELM_RELEASE = "meta.helm.sh/release-name"
-_HELM_NAMESPACE = "meta.helm.sh/release-namespace"
-_KEPT_ANNOTATIONS = (_HELM_RELEASE, "cnpg.io/nodeSerial", "cnpg.io/pvcStatus")
-"""Helm and CloudNativePG adopt an existing PVC only if it has these annotations."""
-_WORD = "[a-z0-9](?:[-a-z0-9]*[a-z0-9])?"
-_LABEL_WORD = "[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
-_RESERVED_KEY = re.compile(r"(?!app\.kubernetes\.io/)(.*\.)?(kubernetes|k8s)\.io/.*")
-"""The labels that belong to Kubernetes itself."""
 _CLOCK_TOLERANCE = timedelta(days=1)
 
-_Name = Annotated[str, msgspec.Meta(pattern=rf"\A{_WORD}(?:\.{_WORD})*\Z", max_length=253)]
 _Id = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,100}\Z")]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-
-
-class _Metadata(msgspec.Struct, frozen=True):
-    name: _Name
-    namespace: Annotated[str, msgspec.Meta(pattern=rf"\A{_WORD}\Z", max_length=63)]
-    labels: dict[
-        Annotated[str, msgspec.Meta(pattern=rf"\A(?:{_WORD}(?:\.{_WORD})*/)?{_LABEL_WORD}\Z", max_length=317)],
-        Annotated[str, msgspec.Meta(pattern=rf"\A(?:{_LABEL_WORD})?\Z")],
-    ] = {}
-    annotations: dict[str, str] = {}
-
-
-class _Spec(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    access_modes: list[Literal["ReadWriteOnce", "ReadWriteOncePod", "ReadWriteMany", "ReadOnlyMany"]]
-    volume_mode: Literal["Filesystem", "Block"]
-    storage_class_name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9.-]{0,253}\Z")] = ""
-    volume_attributes_class_name: _Name | None = None
-
-
-class _Claim(msgspec.Struct, frozen=True):
-    metadata: _Metadata
-    spec: _Spec
-
-
-class _ReplicatedClaim(_Claim, frozen=True):
-    size: Annotated[str, msgspec.Meta(pattern=r"\A[0-9][0-9A-Za-z.]{0,31}\Z")]
 
 
 class _Row(msgspec.Struct, frozen=True):
@@ -89,7 +54,7 @@ class ClaimBackup:
     shared: bool
     size: int
     namespace_uid: str
-    claim: _Claim
+    claim: ClaimRecord
     source_encrypted: bool
 
     @property
@@ -123,7 +88,7 @@ def parse(rows: Iterable[Mapping[str, Any]], now: datetime) -> tuple[list[ClaimB
         elif row["state"] == "done" and MANIFEST_LABEL in row["labels"]:
             try:
                 found.append(_parse_row(row))
-            except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+            except (ValueError, msgspec.MsgspecError) as error:
                 warnings.append(f"the backup {row['id']} is ignored, because it describes no valid PVC: {error}")
     # One that was made while a clock was ahead would otherwise count as the latest for a long time.
     future = {each.id: each for each in found if each.taken > now + _CLOCK_TOLERANCE}
@@ -133,7 +98,7 @@ def parse(rows: Iterable[Mapping[str, Any]], now: datetime) -> tuple[list[ClaimB
 
 def _parse_row(raw: Mapping[str, Any]) -> ClaimBackup:
     row = msgspec.convert(raw, _Row)
-    claim = msgspec.convert(json.loads(raw["labels"][MANIFEST_LABEL]), _Claim)
+    claim = claim_record.parse(raw["labels"][MANIFEST_LABEL])
     # A shared volume may have no quota, or may exceed it.
     size = max(row.size, row.used_bytes)
     uid = raw["labels"].get(NAMESPACE_UID_LABEL, "")
@@ -228,44 +193,10 @@ def build_manifests(backup: ClaimBackup, namespace: str, storage_class: str, dri
         "metadata": {"name": name, "namespace": namespace, "labels": labels},
         "spec": {"source": {"volumeSnapshotContentName": name}},
     }
-    metadata = _build_metadata(stored, backup.name, namespace)
-    spec = msgspec.to_builtins(stored.spec) | {
-        "storageClassName": storage_class,
-        # Round up to whole MiB, and request at least one.
-        "resources": {"requests": {"storage": format_quantity(max(-(-backup.size // MiB), 1) * MiB)}},
-        "dataSource": {"apiGroup": names.SNAPSHOT_API.partition("/")[0], "kind": "VolumeSnapshot", "name": name},
-    }
-    return [
-        content,
-        snapshot,
-        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec},
-    ]
-
-
-def build_replicated_claim(manifest: str, name: str, namespace: str) -> dict[str, Any]:
-    """Return the manifest of a replicated PVC, built from the JSON description that the other site has sent.
-
-    Raises InvalidArgument if the description is invalid.
-    """
-    try:
-        stored = msgspec.json.decode(manifest, type=_ReplicatedClaim)
-    except (RecursionError, msgspec.MsgspecError) as error:
-        raise InvalidArgument(
-            f"the other site has sent no valid description of the PVC: {error}", todo="Create the PVC yourself"
-        ) from None
-    spec = msgspec.to_builtins(stored.spec) | {"resources": {"requests": {"storage": stored.size}}}
-    metadata = _build_metadata(stored, name, namespace)
-    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
-
-
-def _build_metadata(stored: _Claim, name: str, namespace: str) -> dict[str, Any]:
-    metadata: dict[str, Any] = {
-        "name": name,
-        "namespace": namespace,
-        "labels": {key: value for key, value in stored.metadata.labels.items() if not _RESERVED_KEY.fullmatch(key)},
-    }
-    found = stored.metadata.annotations
-    # The values are untrusted. 53 characters is the limit for the name of a Helm release.
-    if kept := {key: found[key] for key in _KEPT_ANNOTATIONS if re.fullmatch("[a-z0-9.-]{1,53}", found.get(key, ""))}:
-        metadata["annotations"] = kept | ({_HELM_NAMESPACE: namespace} if _HELM_RELEASE in kept else {})
-    return metadata
+    # Without a recorded size, round that of the backup up to whole MiB, and request at least one.
+    size = stored.size or format_quantity(max(-(-backup.size // MiB), 1) * MiB)
+    source = {"apiGroup": names.SNAPSHOT_API.partition("/")[0], "kind": "VolumeSnapshot", "name": name}
+    claim = claim_record.build_claim(
+        stored, namespace, backup.name, size=size, storageClassName=storage_class, dataSource=source
+    )
+    return [content, snapshot, claim]

@@ -157,12 +157,12 @@ class Kubectl:
 
         return asyncio.run(read())
 
-    def create(self, manifest: Manifest, *, dry_run: bool = False) -> None:
+    def create(self, manifest: Manifest, *, dry_run: bool = False, manager: str = "") -> None:
         """Create an object. If its kind has namespaces, it goes into this client's, whatever the manifest says."""
         kind = kind_of(manifest)
         if kind.resource.is_namespaced:
             manifest = manifest | {"metadata": manifest["metadata"] | {"namespace": self.namespace}}
-        self.call(lambda kube: kube.create(kind, manifest, dry_run=dry_run))
+        self.call(lambda kube: kube.create(kind, manifest, dry_run=dry_run, manager=manager))
 
     def ensure_namespace(self) -> None:
         """Create this client's namespace unless it exists."""

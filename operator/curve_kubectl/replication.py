@@ -25,13 +25,14 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
+from curve_kube import claim_record
 from curve_kube.objects.access import ValidatingAdmissionPolicyBinding
 from curve_kube.objects.custom import CurveCluster, CurveReplication
 from curve_kube.objects.meta import SELECTED_NODE
 from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass, VolumeAttributesClass
 from curve_kube.objects.workloads import Deployment
 from curve_kube.replication import Action, ClaimStatus, Request, SiteStatus
-from curve_kubectl import claim_backups, restore
+from curve_kubectl import recreate, restore
 from curve_kubectl.client import Kubectl
 from curve_kubectl.options import OutputOption
 from curve_operator import names
@@ -152,6 +153,8 @@ class _Operation:
             claims = {each.name: each for each in user.list(PersistentVolumeClaim)}
             pending = []
             for entry in entries:
+                if entry.name in claims and recreate.needs_handover(claims[entry.name]):
+                    recreate.hand_over(user, entry.name)
                 if entry.state == "Reserved" and not entry.message and entry.name not in failures:
                     try:
                         if self._provision(user, entry, claims.get(entry.name), classes):
@@ -223,8 +226,13 @@ class _Operation:
 
     def _create_claim(self, user: Kubectl, entry: ClaimStatus, classes: Mapping[str, StorageClass]) -> None:
         """Create the PVC of an entry. Raises CurveError if its StorageClass could not give it the reserved data."""
-        manifest = claim_backups.build_replicated_claim(entry.manifest, entry.name, user.namespace)
-        old = manifest["spec"].get("storageClassName", "")
+        try:
+            record = claim_record.parse(entry.manifest)
+        except ValueError as error:
+            raise InvalidArgument(
+                f"the other site has sent no valid description of the PVC: {error}", todo="Create the PVC yourself"
+            ) from None
+        old = record.spec.storage_class_name
         # The class is that of --class, or for a block PVC that of the CurveReplication, or else the original one.
         name = self._classes.get(old) or (entry.volume and self.spec.storage_class_name) or old
         controller_pod = self._kubectl.require(Deployment, "curve-csi-controller").spec.template
@@ -241,8 +249,7 @@ class _Operation:
                 f"the StorageClass {name} has local volumes, but the copy is in a replicated pool",
                 todo=f"Use --class {old}=NAME",
             )
-        manifest["spec"]["storageClassName"] = name
-        user.create(manifest)
+        recreate.create_claim(user, claim_record.build_claim(record, user.namespace, entry.name, storageClassName=name))
 
     def _is_local(self, storage_class: StorageClass) -> bool:
         name = storage_class.parameters.get("pool", DEFAULT_POOL)

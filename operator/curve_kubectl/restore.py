@@ -28,7 +28,7 @@ from curve_kube.objects.meta import SELECTED_NODE
 from curve_kube.objects.pods import PodTemplate
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
-from curve_kubectl import claim_backups
+from curve_kubectl import claim_backups, recreate
 from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.encryption import Encryption
@@ -286,16 +286,29 @@ def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
     for each in planned:
         name = each.storage_class.name
         driver = each.storage_class.provisioner
-        items = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
+        content, snapshot, claim = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
+        user = clients[each.namespace]
         try:
+            user.create(content)
+            user.create(snapshot)
+            _allow_size(user, snapshot["metadata"]["name"], claim["spec"]["resources"]["requests"]["storage"])
             # The PVC comes last, so that it never exists without its source.
-            for item in items:
-                clients[each.namespace].create(item)
+            recreate.create_claim(user, claim)
         except CurveError as error:
             each.fail(error)
         else:
             each.result = "pending"
             each.report(f"restoring the backup of {format_time(each.backup.taken)}")
+
+
+def _allow_size(user: Kubectl, snapshot: str, size: str) -> None:
+    """Let a PVC of this size use a VolumeSnapshot that the command has created.
+
+    The provisioner refuses a PVC that requests less than the snapshot's `restoreSize`, which is the rounded size of the
+    volume. The snapshot controller keeps a size that is already set, and the driver makes the volume large enough.
+    """
+    status = {"status": {"restoreSize": size}}
+    user.call(lambda kube: kube.patch(VolumeSnapshot, snapshot, user.namespace, status, subresource="status"))
 
 
 def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
@@ -385,6 +398,8 @@ def run(
         create(kubectl, restores)
         wait(kubectl, restores, seconds)
         for user in _clients(kubectl, restores).values():
+            for claim in filter(recreate.needs_handover, user.list(PersistentVolumeClaim)):
+                recreate.hand_over(user, claim.name)
             clean_up(user)
     return restores
 

@@ -19,10 +19,11 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from curve_kube import claim_record
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.meta import PROVISIONED_BY, ObjectReference
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
-from curve_kubectl import recorded_volume
+from curve_kubectl import recorded_volume, recreate
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.options import OutputOption
 from curve_kubectl.recorded_volume import RecordedSpec
@@ -31,7 +32,7 @@ from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.cli.terminal import say
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from curve_storage.telemetry import logs
-from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
+from curve_storage.telemetry.claims import MANIFEST_LABEL, PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import format_quantity, format_size
 from curve_storage.untrusted import operand, shell_word
 
@@ -59,6 +60,7 @@ class DeletedClaim:
     created: str
     deleted: str
     spec: dict[str, Any]
+    record: str = ""
 
 
 def list_deleted(curve: Curve, namespace: str) -> list[DeletedClaim]:
@@ -71,7 +73,9 @@ def list_deleted(curve: Curve, namespace: str) -> list[DeletedClaim]:
             if spec["claimRef"]["namespace"] == namespace:
                 names = spec["claimRef"]["name"], labels[PERSISTENT_VOLUME_LABEL]
                 times = volume["created"], volume["deleted"]
-                found.append(DeletedClaim(*names, volume["id"], volume["size"], *times, spec))
+                found.append(
+                    DeletedClaim(*names, volume["id"], volume["size"], *times, spec, labels.get(MANIFEST_LABEL, ""))
+                )
     return found
 
 
@@ -97,15 +101,23 @@ def restoring_manifests(claim: DeletedClaim, checked: RecordedSpec, namespace: s
     annotations = {PROVISIONED_BY: checked.csi.driver}
     volume_spec = checked.to_manifest() | {"claimRef": reference, "capacity": storage}
     volume = {"metadata": {"name": claim.persistent_volume, "annotations": annotations}, "spec": volume_spec}
-    spec = {key: volume_spec[key] for key in _CLAIM_FIELDS if key in volume_spec} | {
-        "storageClassName": checked.storage_class_name,
-        "volumeName": claim.persistent_volume,
-        "resources": {"requests": storage},
-    }
-    return [
-        {"apiVersion": "v1", "kind": "PersistentVolume", **volume},
-        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": reference, "spec": spec},
-    ]
+    binding = {key: volume_spec.get(key) for key in _CLAIM_FIELDS}
+    # The PVC may have been deleted before the controller had recorded it.
+    bare = json.dumps({"metadata": reference, "spec": {"accessModes": [], "volumeMode": "Filesystem"}})
+    try:
+        record = claim_record.parse(claim.record or bare)
+    except ValueError as error:
+        raise FailedPrecondition(f"cannot restore the PVC {name}: its record is invalid: {error}") from None
+    manifest = claim_record.build_claim(
+        record,
+        namespace,
+        name,
+        size=claim_record.fit_size(record.size, storage["storage"]),
+        storageClassName=checked.storage_class_name,
+        volumeName=claim.persistent_volume,
+        **binding,
+    )
+    return [{"apiVersion": "v1", "kind": "PersistentVolume", **volume}, manifest]
 
 
 def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: str, new_name: str = "") -> str:
@@ -161,9 +173,12 @@ def restore(user: Kubectl, curve: Curve, drivers: Mapping[str, bool], target: st
             todo=f"Repeat the command with --to {bound}",
         )
     # The PVC comes first, because only it can be refused, for example by a ResourceQuota.
-    for old, manifest in ((old_claim, claim_manifest), (old_volume, volume_manifest)):
-        if old is None:
-            user.create(manifest)
+    if old_claim is None:
+        recreate.create_claim(user, claim_manifest)
+    elif recreate.needs_handover(old_claim):
+        recreate.hand_over(user, name)
+    if old_volume is None:
+        user.create(volume_manifest)
     try:
         curve("volume", "recover", operand(claim.volume))
     except CurveError as error:

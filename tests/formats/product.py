@@ -42,6 +42,7 @@ NOT_FROZEN = (
     "curve_kubectl.status.",
     # These only validate what others have written. KubernetesNames and KubernetesRecords have samples of that.
     "curve_kubectl.claim_backups._",
+    "curve_kube.claim_record.",
     # A cache that cannot be verified is discarded.
     "curve_storage.fs.client.cache.",
 )

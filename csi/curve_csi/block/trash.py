@@ -6,7 +6,7 @@ import json
 from collections.abc import Awaitable, Callable
 
 from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
-from curve_kube import credentials
+from curve_kube import claim_record, credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
 from curve_kube.objects.decoding import from_manifest
@@ -40,7 +40,7 @@ async def read_persistent_volume(name: str) -> Manifest | None:
 async def record_persistent_volume(
     backend: BlockBackend, volume: mds.Volume, csi_id: str, read: PersistentVolumeReader
 ) -> None:
-    """Store the spec of a volume's PersistentVolume in its labels, if it has one that was bound to a PVC."""
+    """Store the spec of a volume's PersistentVolume and the record of its PVC in its labels, if it had a PVC."""
     name = volume.labels.get(claims.PERSISTENT_VOLUME_LABEL)
     found = await read(name) if name else None
     if not name or found is None:
@@ -52,5 +52,6 @@ async def record_persistent_volume(
     labels = claims.labels_for(claim.namespace, claim.name, name)
     spec = found["spec"] | {"claimRef": {"namespace": claim.namespace, "name": claim.name}}
     labels[claims.SPEC_LABEL] = json.dumps(spec, separators=(",", ":"))
+    labels[claims.MANIFEST_LABEL] = persistent.metadata.annotations.get(claim_record.RECORD_ANNOTATION, "")
     request = mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), labels=labels)
     await backend.client.namespace.UpdateVolume(request, timeout=MDS_TIMEOUT)

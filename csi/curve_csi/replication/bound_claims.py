@@ -16,16 +16,13 @@ the first round of a new resource, as in a rebuilt Kubernetes cluster, and JUST_
 
 from __future__ import annotations
 
-import json
-
 from curve_csi.replication.claim_case import ClaimCase, Standing
 from curve_csi.replication.claims import (
     OPT_OUT,
     is_exempt,
 )
-from curve_csi.snapshots.claims import labels_of
+from curve_kube import claim_record
 from curve_kube.replication import ClaimStatus, SharedSource
-from curve_storage.telemetry.claims import MANIFEST_LABEL
 
 
 def assess_bound(case: ClaimCase, *, is_selected: bool) -> ClaimStatus | None:
@@ -103,7 +100,8 @@ def _adopt_as_source(case: ClaimCase) -> ClaimStatus | None:
     """Return the entry that makes a bound PVC's volume the source of its data, or None to leave the PVC out."""
     name = case.entry.name
     observed = case.observed
-    bound = ClaimStatus(name=name, state="Bound", bound_to=case.entry.bound_to, manifest=_encode_manifest(case))
+    record = claim_record.encode(observed.claims[name])
+    bound = ClaimStatus(name=name, state="Bound", bound_to=case.entry.bound_to, manifest=record)
     if volume := observed.find_block_volume(name):
         return bound.model_copy(update={"volume": volume})
     if path := observed.find_directory(name):
@@ -117,14 +115,6 @@ def _adopt_as_source(case: ClaimCase) -> ClaimStatus | None:
         return _compare_with_source(case)
     note = f"this cluster cannot replicate its volume. To leave it out, {OPT_OUT}"
     return bound.model_copy(update={"state": "Unsupported", "message": note})
-
-
-def _encode_manifest(case: ClaimCase) -> str:
-    """Return the fields from which the standby creates its PVC: those that a backup records, and the size."""
-    claim = case.observed.claims[case.entry.name]
-    fields = json.loads(labels_of(claim)[MANIFEST_LABEL])
-    fields["size"] = claim.spec.resources.requests.storage
-    return json.dumps(fields, separators=(",", ":"))
 
 
 def _find_origin(case: ClaimCase) -> str:

@@ -7,17 +7,15 @@ does not identify the PVC, so this module reads both from Kubernetes.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 
 from curve_csi.snapshots.parameters import CONTENT_NAME
 from curve_csi.spec.validation import RESERVED_PREFIX
-from curve_kube import credentials
+from curve_kube import claim_record, credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
 from curve_kube.objects.core import Namespace
-from curve_kube.objects.meta import ADOPTION_ANNOTATIONS, Manifest
 from curve_kube.objects.snapshots import VolumeSnapshot
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.errors import FailedPrecondition, NotFound
@@ -91,25 +89,11 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
 
 
 def labels_of(claim: PersistentVolumeClaim) -> dict[str, str]:
-    """Return labels that hold a PVC's name and those parts of its manifest that are valid in another cluster."""
-    metadata: Manifest = {"name": claim.name, "namespace": claim.namespace}
-    if claim.metadata.labels:
-        metadata["labels"] = claim.metadata.labels
-    # Keep only the annotations without which Helm or CloudNativePG would not adopt the restored PVC. Others describe
-    # the lost volume, or might overwrite data.
-    if kept := {key: value for key, value in claim.metadata.annotations.items() if key in ADOPTION_ANNOTATIONS}:
-        metadata["annotations"] = kept
-    portable = {
-        "accessModes": claim.spec.access_modes or None,
-        "storageClassName": claim.spec.storage_class_name,
-        "volumeMode": claim.spec.volume_mode,
-        "volumeAttributesClassName": claim.spec.volume_attributes_class_name or None,
-    }
-    spec = {key: value for key, value in portable.items() if value is not None}
+    """Return labels that hold a PVC's name and its record."""
     return {
         CLAIM_LABEL: f"{claim.namespace}/{claim.name}",
         NAMESPACE_LABEL: claim.namespace,
-        MANIFEST_LABEL: json.dumps({"metadata": metadata, "spec": spec}, separators=(",", ":")),
+        MANIFEST_LABEL: claim_record.encode(claim),
     }
 
 

@@ -17,12 +17,8 @@ BIND_COMPLETED: Final = "pv.kubernetes.io/bind-completed"
 BOUND_BY_CONTROLLER: Final = "pv.kubernetes.io/bound-by-controller"
 PROVISIONED_BY: Final = "pv.kubernetes.io/provisioned-by"
 HELM_RELEASE: Final = "meta.helm.sh/release-name"
-ADOPTION_ANNOTATIONS: Final = (
-    HELM_RELEASE,
-    "meta.helm.sh/release-namespace",
-    "cnpg.io/nodeSerial",
-    "cnpg.io/pvcStatus",
-)
+HELM_NAMESPACE: Final = "meta.helm.sh/release-namespace"
+ADOPTION_ANNOTATIONS: Final = (HELM_RELEASE, HELM_NAMESPACE, "cnpg.io/nodeSerial", "cnpg.io/pvcStatus")
 """Helm and CloudNativePG adopt an existing object only if it has these annotations."""
 FOREIGN_ANNOTATIONS: Final = frozenset(
     {MIRROR_POD, SELECTED_NODE, BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONED_BY, *ADOPTION_ANNOTATIONS}
@@ -70,6 +66,7 @@ class OwnerReference(Record, frozen=True):
 class ManagedFields(Record, frozen=True):
     """When one client last changed an object."""
 
+    manager: str = ""
     time: str = ""
 
 

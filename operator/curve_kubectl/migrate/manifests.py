@@ -15,38 +15,25 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+import msgspec
+from msgspec.structs import replace
+
+from curve_kube import claim_record
+from curve_kube.claim_record import ClaimRecord
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.storage import PersistentVolume
 from curve_kubectl.migrate.state import Migration, Request, class_of, lacks_node
 from curve_operator import names
-from curve_operator.inventory import parse_bytes
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
 
 ATTRIBUTES_CLASS = "volumeAttributesClassName"
-_BINDING_ANNOTATIONS = (
-    "pv.kubernetes.io/",
-    "volume.kubernetes.io/",
-    "volume.beta.kubernetes.io/",
-    "kubectl.kubernetes.io/last-applied-configuration",
-)
-"""The prefixes of the annotations that describe the old volume or the old spec of a PVC."""
 _CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """What root needs to read and reproduce any file. Without SYS_ADMIN, the attributes `trusted.*` are invisible."""
 
 
 def summarize_claim(claim: Manifest) -> dict[str, Any]:
-    """Return a PVC's UID, and the metadata and spec fields that its replacement on another volume inherits."""
-    metadata = claim["metadata"]
-    spec = claim["spec"]
-    annotations = metadata.get("annotations", {})
-    return {
-        "metadata": {
-            key: metadata[key] for key in ("namespace", "name", "labels", "ownerReferences") if key in metadata
-        }
-        | {"annotations": {key: text for key, text in annotations.items() if not key.startswith(_BINDING_ANNOTATIONS)}},
-        "spec": {key: spec[key] for key in ("accessModes", "volumeMode", "resources")},
-        "uid": metadata["uid"],
-    }
+    """Return a PVC's record, which its replacement on another volume inherits, together with its UID."""
+    return dict(msgspec.to_builtins(claim_record.from_live_claim(claim)), uid=claim["metadata"]["uid"])
 
 
 def capacity_of(volume: PersistentVolume) -> str:
@@ -54,7 +41,8 @@ def capacity_of(volume: PersistentVolume) -> str:
 
 
 def _build_claim(metadata: Manifest, migration: Migration, size: str, **spec: Any) -> dict[str, Any]:
-    spec = migration.claim["spec"] | {"resources": {"requests": {"storage": size}}} | spec
+    modes = {key: migration.claim["spec"][key] for key in ("accessModes", "volumeMode")}
+    spec = modes | {"resources": {"requests": {"storage": size}}} | spec
     return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
 
 
@@ -77,13 +65,12 @@ def build_final_claim(
 
     Owners whose UIDs are in `deleted_owners` are omitted, or the garbage collector could delete the PVC at once.
     """
-    metadata = dict(migration.claim["metadata"])
-    if deleted_owners:
-        metadata["ownerReferences"] = [each for each in migration.owners if each["uid"] not in deleted_owners]
-    requested = migration.size or migration.claim["spec"]["resources"]["requests"]["storage"]
-    # Kubernetes does not bind a PVC to a volume that is smaller than its request, as an old volume may be.
-    size = min(requested, capacity_of(destination), key=parse_bytes)
-    return _build_claim(metadata, migration, size, **_binding_fields(destination))
+    record = msgspec.convert(migration.claim, ClaimRecord)
+    owners = [each for each in migration.owners if each["uid"] not in deleted_owners]
+    record = replace(record, metadata=replace(record.metadata, owner_references=owners))
+    size = claim_record.fit_size(migration.size or record.size, capacity_of(destination))
+    binding = {ATTRIBUTES_CLASS: None, **_binding_fields(destination)}
+    return claim_record.build_claim(record, record.metadata.namespace, record.metadata.name, size=size, **binding)
 
 
 def build_source_claim(request: Request, migration: Migration, source: PersistentVolume) -> dict[str, Any]:

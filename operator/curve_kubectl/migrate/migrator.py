@@ -27,6 +27,7 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import Pod
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kubectl import recreate
 from curve_kubectl.client import Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.plan import choose_step
@@ -236,7 +237,13 @@ class Migrator:
         if step.action == "create":
             # A missing namespace is an error, unlike a missing object below.
             with suppress(AlreadyExists):
-                client.create(item)
+                if (client.namespace, item["metadata"]["name"]) == (self._request.namespace, self._request.name):
+                    recreate.create_claim(client, item)
+                else:
+                    client.create(item)
+            return
+        if step.action == "hand over":
+            recreate.hand_over(client, item["metadata"]["name"])
             return
         # The object has changed or is gone. The next observation shows that, and leads to another step.
         with suppress(Aborted, NotFound):

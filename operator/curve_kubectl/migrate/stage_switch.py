@@ -13,6 +13,7 @@ a pod may have written to it after the copy. It is then marked as *diverged*, an
 from __future__ import annotations
 
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kubectl import recreate
 from curve_kubectl.migrate import checks, manifests
 from curve_kubectl.migrate.state import (
     Migration,
@@ -27,6 +28,7 @@ from curve_kubectl.migrate.steps import (
     Step,
     claim_ref_patch,
     delete_object,
+    hand_over,
     patch_volume,
     reserve_volume,
     wait_for_deletion,
@@ -54,6 +56,8 @@ def plan_switch(
     if claim is None:
         final = manifests.build_final_claim(migration, destination, observed.deleted_owners)
         return Step("create", "creating the PVC again", final)
+    if recreate.needs_handover(claim):
+        return hand_over(claim)
     if claim.is_deleting:
         if users := checks.find_users(request, observed):
             return wait_for_deletion(users)

@@ -41,13 +41,13 @@ class Step:
     """The next step of a PVC's migration, and the message that describes it to the user.
 
     Attributes:
-        subject: The manifest to create, or the kind, name and version of the object to patch or delete.
+        subject: The manifest to create, or the kind, name and version of the object to change or delete.
         patch: A JSON merge patch.
         planned: The objects that later steps will create. The API server must accept them in a dry run first.
         warning: The reason for a wait. Unlike a new message, a new warning does not count as progress.
     """
 
-    action: Literal["create", "patch", "delete", "wait", "done"]
+    action: Literal["create", "hand over", "patch", "delete", "wait", "done"]
     message: str
     subject: Manifest = field(default_factory=dict)
     patch: Manifest = field(default_factory=dict)
@@ -64,6 +64,10 @@ def _identify(item: KubeObject) -> Manifest:
 
 def delete_object(item: KubeObject, message: str) -> Step:
     return Step("delete", message, _identify(item))
+
+
+def hand_over(claim: PersistentVolumeClaim) -> Step:
+    return Step("hand over", "handing the PVC over to the tool that has deployed it", _identify(claim))
 
 
 def patch_volume(volume: PersistentVolume, message: str, metadata: Manifest | None = None, **spec: Any) -> Step:

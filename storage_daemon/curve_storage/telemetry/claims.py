@@ -14,7 +14,7 @@ NAMESPACE_LABEL = "csi.namespace"
 NAMESPACE_UID_LABEL = "csi.namespace-uid"
 """Tells the namespace of a backup from an earlier one of the same name, which may have belonged to another tenant."""
 MANIFEST_LABEL = "csi.claim-manifest"
-"""The label of a backup that holds the parts of its PVC that are valid in another Kubernetes cluster, as JSON."""
+"""The label of a backup or deleted volume that holds the record of its PVC; see `curve_kube.claim_record`."""
 
 SET_ANNOTATION = "csi.curve.io/snapshot-set"
 """Marks the VolumeSnapshots of one namespace that are to be taken at one instant, which form a *set*.

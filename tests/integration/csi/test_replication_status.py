@@ -9,25 +9,29 @@ import json
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from curve_csi.replication import resources
+from curve_kube import claim_record
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_kube.replication import ClaimStatus, Drill, Request, SiteStatus
 from curve_kubectl import replication
 from curve_kubectl.client import Kubectl
-from curve_storage.errors import FailedPrecondition
+from curve_storage.errors import DeadlineExceeded, FailedPrecondition
 from testkit.installation.helm_values import merged
 from testkit.installation.install import NAMESPACE, STORAGE_CLASS
-from testkit.installation.workload import claim
+from testkit.installation.workload import claim, late_binding_class
 from tests.integration.csi.installation import CONTROLLERS
 from tests.integration.csi.test_standby_site import spare
 from tests.integration.operator.test_release_lifecycle import until
 from tests.support.chart_objects import CHART, rendered
 from tests.support.control_plane import ControlPlane, program
+from tests.support.helm_release import ClaimRelease
 
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -149,7 +153,8 @@ def test_promotion_reports_the_claims_that_can_never_be_bound_instead_of_waiting
 ) -> None:
     monkeypatch.setenv("PATH", f"{program('kubectl').parent}:{os.environ['PATH']}")
     spec = {"storageClassName": "curve-local", "accessModes": ["ReadWriteOnce"], "volumeMode": "Filesystem"}
-    manifest = json.dumps({"metadata": {"name": "local", "namespace": "shop"}, "spec": spec, "size": "1Gi"})
+    spec |= {"resources": {"requests": {"storage": "1Gi"}}}
+    manifest = json.dumps({"metadata": {"name": "local", "namespace": "shop"}, "spec": spec})
     entries = [RESERVED.model_copy(update={"name": name, "manifest": manifest}) for name in ("gold", "local")]
     set_status(plane, role="Primary", claims=entries)
     add_claim(plane, "gold", storageClassName=STORAGE_CLASS, volumeAttributesClassName="gold")
@@ -158,6 +163,28 @@ def test_promotion_reports_the_claims_that_can_never_be_bound_instead_of_waiting
         replication._Operation(Kubectl(options, NAMESPACE), "shop", 120).bind_claims(Kubectl(options, "shop"), None)
     output = capsys.readouterr().out
     assert "no VolumeAttributesClass 'gold'" in output and "curve-local has local volumes" in output
+
+
+def test_helm_manages_a_claim_that_a_promotion_has_created(
+    plane: ControlPlane, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("PATH", f"{program('kubectl').parent}:{os.environ['PATH']}")
+    plane.apply(late_binding_class("growing", volumeBindingMode="Immediate", allowVolumeExpansion=True))
+    release = ClaimRelease(plane, tmp_path, "shop", db=claim("db", "500Mi", storage_class="growing")["spec"])
+    release.install()
+    record = claim_record.encode(from_manifest(PersistentVolumeClaim, get(plane, "pvc/db")))
+    release.uninstall()
+    assert plane.kubectl("wait", "pvc/db", "-n", "shop", "--for=delete").returncode == 0
+
+    set_status(plane, role="Primary", claims=[RESERVED.model_copy(update={"name": "db", "manifest": record})])
+    options = [f"--kubeconfig={plane.kubeconfig}"]
+    with pytest.raises(DeadlineExceeded):
+        replication._Operation(Kubectl(options, NAMESPACE), "shop", 0).bind_claims(Kubectl(options, "shop"), None)
+    reference = {"namespace": "shop", "name": "db", "uid": get(plane, "pvc/db")["metadata"]["uid"]}
+    source = {"driver": DRIVER, "volumeHandle": RESERVED.volume}
+    plane.apply(spare("promoted", storage_class="growing", claimRef=reference, csi=source))
+    until("the PVC gets its data", lambda: get(plane, "pvc/db")["status"]["phase"] == "Bound")
+    release.assert_manages_its_claims()
 
 
 def test_plugin_warns_if_the_deletion_policy_is_missing(

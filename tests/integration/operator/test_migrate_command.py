@@ -12,10 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from curve_kube.objects.meta import HELM_NAMESPACE, HELM_RELEASE
+from curve_kubectl import recreate
 from curve_kubectl.migrate.migrator import Migrator
 from curve_kubectl.migrate.state import Request
 from curve_kubectl.migrate.steps import Step
@@ -34,6 +37,7 @@ from tests.integration.operator.test_kubectl_plugin import (
     set_status,
 )
 from tests.support.control_plane import ControlPlane, program
+from tests.support.helm_release import ClaimRelease
 from tests.support.json_kubectl import JsonKubectl
 from tests.unit.operator.test_migration_plan import name_of, phase_of, policy_of
 
@@ -49,7 +53,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
         plane.apply(
             item("Namespace", SYSTEM),
             item("ServiceAccount", f"{SYSTEM}/default"),
-            item("StorageClass", "curve", STORAGE, provisioner=DRIVER),
+            item("StorageClass", "curve", STORAGE, provisioner=DRIVER, allowVolumeExpansion=True),
             item("StorageClass", "other", STORAGE, provisioner="example.com/other"),
             controller_deployment(),
         )
@@ -169,6 +173,24 @@ def test_migration_survives_an_interruption_after_every_step_and_can_be_taken_ba
     new = tenant.claim()["spec"]["volumeName"]
     assert f"--back-to {new}".encode() in tenant.plugin.run("migrate", "pvc/data", "--back-to", tenant.old).stdout
     tenant.assert_uses("other", "Retain")
+
+
+def test_helm_manages_a_migrated_claim_although_the_command_was_interrupted_after_creating_it(
+    tenant: Tenant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tenant.kubectl.run("delete", "quota/limits")
+    helm = (f"{HELM_RELEASE}=app", f"{HELM_NAMESPACE}={tenant.name}")
+    tenant.kubectl.run("annotate", "pvc/data", *helm)
+    tenant.kubectl.run("label", "pvc/data", "app.kubernetes.io/managed-by=Helm")
+    release = ClaimRelease(tenant.plane, tmp_path, tenant.name, data=SPEC)
+    release.install()
+    creation = tenant.take_steps(tenant.move, until=creates_claim)
+    with monkeypatch.context() as patch:
+        patch.setattr(recreate, "hand_over", lambda *_: None)
+        Migrator(tenant.kubectl, tenant.move, {}).take(creation)
+    tenant.take_steps(tenant.move)
+    release.specs["data"] = SPEC | {"storageClassName": "curve"}
+    release.assert_manages_its_claims()
 
 
 def test_wait_for_the_new_volume_shows_only_warnings_that_need_attention(tenant: Tenant) -> None:

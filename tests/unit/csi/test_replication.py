@@ -13,12 +13,12 @@ from curve_csi.replication import claims, controller, provisioning, requests, re
 from curve_csi.replication.assessment import assess_claims
 from curve_csi.replication.claims import Observed, VolumeCopy, check_volume_mode
 from curve_csi.replication.description import decode_shared, encode_shared
+from curve_kube import claim_record
 from curve_kube.objects.custom import CurveReplication
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.storage import CsiSource, PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kube.replication import AWAITS_DATA, ClaimStatus, Drill, Request, SharedSource, SiteStatus
-from curve_kubectl.claim_backups import build_replicated_claim
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.requests import check_request
@@ -207,10 +207,10 @@ def test_missing_or_invalid_description_does_not_mean_that_there_are_no_shared_c
 def test_other_site_controls_only_the_portable_fields_of_a_created_claim() -> None:
     sent = json.loads(assess("Primary", None, handle=OTHER_VOLUME).manifest)
     sent["spec"]["volumeName"] = sent["metadata"]["name"] = sent["metadata"]["namespace"] = "victim"
-    built = build_replicated_claim(json.dumps(sent), "data", "shop")
+    built = claim_record.build_claim(claim_record.parse(json.dumps(sent)), "shop", "data")
     assert "victim" not in json.dumps(built) and built["spec"]["resources"] == {"requests": {"storage": "1Gi"}}
-    with pytest.raises(InvalidArgument):
-        build_replicated_claim("{}", "data", "shop")
+    with pytest.raises(ValueError, match="missing required field"):
+        claim_record.parse("{}")
 
 
 def site(role: Any, peer: Any, phase: Any = pb.PHASE_REPLICATING) -> pb.Replication:
@@ -477,7 +477,7 @@ def test_created_claim_has_only_the_annotations_by_which_helm_and_cloudnativepg_
     claim = with_metadata(pvc(bound=True), annotations=kept | {AWAITS_DATA: ""})
     sent = json.loads(assess("Primary", None, claim, OTHER_VOLUME).manifest)
     sent["metadata"]["annotations"][AWAITS_DATA] = "false"
-    built = build_replicated_claim(json.dumps(sent), "data", "copy")
+    built = claim_record.build_claim(claim_record.parse(json.dumps(sent)), "copy", "data")
     assert built["metadata"]["annotations"] == kept | {"meta.helm.sh/release-namespace": "copy"}
 
 

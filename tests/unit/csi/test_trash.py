@@ -10,6 +10,7 @@ import pytest
 
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
+from curve_kube.claim_record import RECORD_ANNOTATION
 from curve_kube.objects.core import Namespace
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
@@ -57,7 +58,10 @@ class Cluster:
         key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", Namespace: "namespace", StorageClass: "sc"}[kind]
         return from_manifest(kind, self.objects[key]) if key in self.objects else None
 
-    def create(self, manifest: Any) -> None:
+    def get_manifest(self, kind: Any, name: str) -> None:
+        return None
+
+    def create(self, manifest: Any, manager: str = "") -> None:
         self.changes.append(manifest)
 
     def __call__(self, *arguments: str) -> Any:
@@ -72,6 +76,16 @@ async def test_claim_returns_with_its_class_and_its_present_size() -> None:
     assert volume["spec"] == SPEC | {"claimRef": reference, "capacity": {"storage": "2Gi"}}
     assert claim["metadata"] == reference and command == ("volume", "recover", "17")
     assert (claim["spec"]["storageClassName"], claim["spec"]["volumeName"]) == ("fast", "pv1")
+
+
+async def test_claim_returns_with_its_labels_and_its_requested_size() -> None:
+    spec = {"accessModes": ["ReadWriteOnce"], "volumeMode": "Block", "resources": {"requests": {"storage": "500Mi"}}}
+    metadata = {"namespace": "shop", "name": "data", "labels": {"app": "shop"}}
+    annotations = {RECORD_ANNOTATION: json.dumps({"metadata": metadata, "spec": spec})}
+    read = AsyncMock(return_value={"metadata": {"annotations": annotations}, "spec": SPEC})
+    cluster: Any = Cluster((await delete(read))[0])
+    trash.restore(cluster, cluster, DRIVERS, "pvc/data")
+    assert (cluster.changes[0]["metadata"], cluster.changes[0]["spec"]["resources"]) == (metadata, spec["resources"])
 
 
 @pytest.mark.parametrize(

@@ -521,7 +521,7 @@ def test_new_claim_does_not_get_an_owner_that_was_deleted_during_the_copy(reques
     cluster.deleted_owners = [OWNERS[0]["uid"]]
     cluster.delete("data")
     assert Command(cluster, request_).run()
-    assert cluster.claim["metadata"]["ownerReferences"] == []
+    assert "ownerReferences" not in cluster.claim["metadata"]
 
 
 def test_reserved_copy_is_released_if_the_record_is_lost() -> None:
