@@ -83,7 +83,8 @@ def test_deleted_namespace_returns_with_one_command_and_one_helm_install_for_eac
         shop.delete()
 
     deleted = time.monotonic()
-    table = guides.follow("restore-backups", "Restore a namespace")
+    # The shared PVC is also in the trash, which the command would prefer.
+    table = guides.follow("restore-backups", "Restore a namespace", {"curve restore": "curve restore --from backup"})
     assert table.count("restored") == 6, table
     assert not shop.get("volumesnapshots")["items"]
     shop.await_account()

@@ -24,6 +24,8 @@ RECORD_ANNOTATION: Final = "csi.curve.io/claim-record"
 """The annotation of a PersistentVolume that holds the record of its PVC, which is gone when the volume is deleted."""
 NAMESPACE_UID_ANNOTATION: Final = "csi.curve.io/namespace-uid"
 """The annotation of a PersistentVolume that tells its PVC's namespace from a later one of the same name."""
+REPLACED_ANNOTATION: Final = "csi.curve.io/replaced"
+"""Marks a PersistentVolume that a restore has taken from its PVC and retained. It holds the former reclaim policy."""
 
 _WORD = "[a-z0-9](?:[-a-z0-9]*[a-z0-9])?"
 _LABEL_WORD = "[A-Za-z0-9](?:[-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"

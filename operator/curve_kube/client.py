@@ -283,12 +283,16 @@ class KubeClient:
         uid: str = "",
         version: str = "",
         force: bool = False,
+        dry_run: bool = False,
     ) -> None:
         """Delete an object if it exists and still has the `uid` and the resource `version` that are given.
 
-        With `force`, the deletion of a pod does not wait for its kubelet.
+        With `force`, the deletion of a pod does not wait for its kubelet. With `dry_run`, the API server only checks
+        that it would accept the deletion.
         """
         options: Manifest = {"propagationPolicy": "Background"}
+        if dry_run:
+            options["dryRun"] = ["All"]
         if force:
             options["gracePeriodSeconds"] = 0
         if preconditions := {key: value for key, value in (("uid", uid), ("resourceVersion", version)) if value}:

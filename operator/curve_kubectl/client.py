@@ -140,6 +140,10 @@ class Kubectl:
         namespace = self.namespace
         return self.call(lambda kube: kube.list_all(kind, namespace, labels=labels, strict=True))
 
+    def list_optional(self, kind: type[K], namespace: str, *, labels: Selector = EVERYTHING) -> builtins.list[K]:
+        """Return the objects of a kind whose CRD may be missing, in a namespace or in all for ""."""
+        return self.call(lambda kube: kube.list_all(kind, namespace, labels=labels, strict=True, missing_ok=True))
+
     def list_events(self, fields: Mapping[str, str]) -> builtins.list[Event]:
         """Return the events whose fields have these values, the one that happened last at the end."""
         namespace = self.namespace

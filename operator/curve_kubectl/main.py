@@ -30,7 +30,6 @@ from curve_kubectl import (
     restore,
     status,
     support,
-    trash,
 )
 from curve_kubectl.client import Kubectl
 from curve_kubectl.collector import Collector
@@ -243,7 +242,6 @@ app.command("dashboard")(dashboard.open_dashboard)
 app.command("restore")(restore.restore_claims)
 app.command("migrate")(migrate_claims)
 app.add_typer(replication.app, name="replication")
-app.add_typer(trash.app, name="trash")
 app.add_typer(keys.app, name="key")
 
 
@@ -258,7 +256,7 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
     # The plugin's `status` prints one summary. Only the one in the pod can wait or watch.
     if first == "status" and any(word.startswith(("--wait", "--watch", "-w")) for word in rest):
         return invocation.arguments
-    is_own = first in ("-h", "--help", "replication", "trash", *(command.name for command in app.registered_commands))
+    is_own = first in ("-h", "--help", "replication", *(command.name for command in app.registered_commands))
     is_own = is_own or (first == "key" and rest[:1] != ["list"])
     return None if is_own and not invocation.node else invocation.arguments
 

@@ -17,14 +17,14 @@ OPTIONS = {
     (
         "--namespace",
         "-n",
-    ): "For explain, bench, migrate, protection, restore and trash, the PVC's namespace. Otherwise, Curve's.",
+    ): "For explain, bench, migrate, protection and restore, the PVC's namespace. Otherwise, Curve's.",
     ("--curve-namespace",): "Curve's namespace. Default: that of the only CurveCluster, or else curve-system.",
     ("--context",): "The kubeconfig context.",
     ("--kubeconfig",): "The kubeconfig file.",
     ("--as",): "The user to impersonate.",
     ("--on-node",): "Run a `curve` command in this node's volume host, instead of the CSI controller.",
 }
-_CLAIM_COMMANDS = ("explain", "bench", "migrate", "protection", "restore", "trash")
+_CLAIM_COMMANDS = ("explain", "bench", "migrate", "protection", "restore")
 OutputOption = Annotated[Format, typer.Option("--output", "-o", help="Output format.", case_sensitive=False)]
 
 

@@ -1,4 +1,4 @@
-"""Rebuild the spec of a block PersistentVolume from the record that its volume keeps in the trash.
+"""Rebuild the spec of a PersistentVolume from the record that its volume keeps in the trash.
 
 The record arrives as the output of a pod, and the result is created with an administrator's rights. A copy could
 describe a directory of a node or another driver's volume, or make a kubelet hand out any Secret. So the spec is built
@@ -8,17 +8,52 @@ from known fields, and all others are left out.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import msgspec
 
 from curve_kube.objects.meta import Manifest
 from curve_storage.errors import FailedPrecondition
-from curve_storage.untrusted import shell_word
+from curve_storage.untrusted import operand
 
-_HANDLE = re.compile(r"1\.[\w@-]+\.[\w@-]+\.(?P<number>[0-9a-f]{1,16})", re.ASCII)
+FILESYSTEM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
+_BLOCK_HANDLE = re.compile(r"1\.[\w@-]+\.[\w@-]+\.(?P<number>[0-9a-f]{1,16})", re.ASCII)
 """The ID of a block volume, as `curve_csi.block.volume_id` defines it."""
+_SHARED_HANDLE = re.compile(rf"1\.[\w-]+/(?P<filesystem>{FILESYSTEM.pattern})(?P<path>/\w[\w.-]*)", re.ASCII)
+"""The ID of a shared volume, as `curve_csi.fs.volume_id` defines it."""
+
+
+@dataclass(frozen=True)
+class TrashEntry:
+    """A deleted block volume, or else a deleted quota directory with its file system and its path."""
+
+    id: int
+    filesystem: str = ""
+    path: str = ""
+
+    @property
+    def recovery_command(self) -> list[str]:
+        """The arguments of the `curve` command that takes it out of the trash."""
+        if not self.filesystem:
+            return ["volume", "recover", operand(self.id)]
+        only = [f"--first-id={self.id}", f"--id={self.id}"]
+        return ["fs", "trash", "restore", operand(self.filesystem), operand(self.path), *only]
+
+    def has_handle(self, handle: str) -> bool:
+        """Return whether a CSI ID is that of this volume."""
+        if self.filesystem:
+            shared = _SHARED_HANDLE.fullmatch(handle)
+            return shared is not None and (shared["filesystem"], shared["path"]) == (self.filesystem, self.path)
+        block = _BLOCK_HANDLE.fullmatch(handle)
+        return block is not None and int(block["number"], 16) == self.id
+
+
+def cluster_of(handle: str) -> str:
+    """Return the ID of the cluster in the CSI ID of a volume or a snapshot, or "" if it names none."""
+    found = re.match(r"1\.([\w@-]+)[./]", handle, re.ASCII)
+    return found[1] if found else ""
 
 
 class _Part(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -49,27 +84,28 @@ class RecordedSpec(_Part, frozen=True):
         return dict(msgspec.to_builtins(self))
 
 
-def parse(recorded: Manifest, volume: int, block_drivers: Collection[str]) -> RecordedSpec:
-    """Return the checked spec of the volume with the ID `volume`. Its mount options remain to be checked.
+def parse(recorded: Manifest, entry: TrashEntry, drivers: Mapping[str, bool]) -> RecordedSpec:
+    """Return the checked spec of a volume in the trash. Its mount options remain to be checked.
+
+    `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
 
     Raises:
-        FailedPrecondition: The record does not describe that volume of one of `block_drivers`.
+        FailedPrecondition: The record does not describe that volume of the right one of `drivers`.
     """
 
     def refusal(reason: str) -> FailedPrecondition:
         return FailedPrecondition(
-            f"cannot restore the PersistentVolume of volume {volume}: its record {reason}",
-            todo="Find out from the audit log who changed the volume's labels. To get its data, run `kubectl curve "
-            f"volume recover {shell_word(volume)}` and create the PersistentVolume yourself",
+            f"its record {reason}",
+            todo="Find out from the audit log who changed the volume's labels. To get its data, recover it without a "
+            "PVC, and create the PersistentVolume yourself",
         )
 
     try:
         spec = msgspec.convert(recorded, RecordedSpec)
     except msgspec.ValidationError:
         raise refusal("is not that of a CSI volume") from None
-    if spec.csi.driver not in block_drivers:
-        raise refusal("does not name this cluster's block driver")
-    handle = _HANDLE.fullmatch(spec.csi.volume_handle)
-    if handle is None or int(handle["number"], 16) != volume:
+    if drivers.get(spec.csi.driver) != bool(entry.filesystem):
+        raise refusal("does not name this cluster's driver")
+    if not entry.has_handle(spec.csi.volume_handle):
         raise refusal("names another volume")
     return spec

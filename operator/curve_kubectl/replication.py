@@ -54,10 +54,8 @@ _COLUMNS = (
     Column("STATE", lambda row: row["state"]),
 )
 _DAY_SECONDS = 86400.0
-_RETRY = "csi.curve.io/retry"
-"""Any change of a PVC makes the provisioner retry at once, instead of after up to 30 seconds."""
 _PROVISIONER = "volume.kubernetes.io/storage-provisioner"
-"""The provisioner ignores a PVC that lacks this annotation, so the command sets it together with _RETRY.
+"""The provisioner ignores a PVC that lacks this annotation, so the command sets it together with the retry.
 
 Kubernetes does not set it while it sees a spare PersistentVolume, even one that it may not bind.
 """
@@ -220,8 +218,8 @@ class _Operation:
             metadata = {"annotations": {SELECTED_NODE: node}, "resourceVersion": claim.metadata.resource_version}
             with suppress(Aborted):
                 user.patch(PersistentVolumeClaim, claim.name, {"metadata": metadata})
-        elif storage_class and _RETRY not in annotations:
-            user.annotate(claim, {_RETRY: "promoted", _PROVISIONER: storage_class.provisioner})
+        elif storage_class and restore.RETRY_ANNOTATION not in annotations:
+            user.annotate(claim, {restore.RETRY_ANNOTATION: "promoted", _PROVISIONER: storage_class.provisioner})
         return True
 
     def _create_claim(self, user: Kubectl, entry: ClaimStatus, classes: Mapping[str, StorageClass]) -> None:

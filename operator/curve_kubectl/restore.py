@@ -1,14 +1,11 @@
-"""`kubectl curve restore`: create the PVCs of a namespace again from their backups in the bucket.
+"""`kubectl curve restore`: create the PVCs of a namespace again, each from its newest source.
 
-The command keeps no state of its own, so it continues when it is repeated after an interruption.
-
-A PVC is restored through the CSI driver. The command creates a VolumeSnapshotContent that refers to the backup, a
-VolumeSnapshot for it, and a PVC with that VolumeSnapshot as its data source. The name of the VolumeSnapshot is derived
-from the backup, so a PVC's data source shows whether an earlier command has created it, and from which backup. The two
-helper objects are deleted once the PVC is bound. `run` shows the order of the steps.
+`restore_search` finds the sources, `restore_sources` chooses among them, and `restore_steps` makes the changes. `run`
+shows the order. The command keeps no state of its own, so it continues when it is repeated after an interruption: a
+PVC's data source or volume shows whether an earlier command has created it, and from which source.
 
 `curve(...)` runs a `curve` command and returns its JSON output. `user` is a kubectl client for a namespace that is
-being restored. `backup.shared` tells the backup of a shared PVC from that of a block PVC.
+being restored. `source.shared` tells the source of a shared PVC from that of a block PVC.
 """
 
 from __future__ import annotations
@@ -16,43 +13,53 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Annotated
+from functools import partial
+from typing import Annotated, Any
 
 import typer
 
-from curve_kube import selectors
-from curve_kube.objects.core import Namespace, Node
+from curve_kube import claim_record, selectors
+from curve_kube.objects.core import Node
 from curve_kube.objects.meta import SELECTED_NODE
-from curve_kube.objects.pods import PodTemplate
-from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
-from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
-from curve_kubectl import claim_backups, recreate
-from curve_kubectl.claim_backups import RESTORED_LABEL, ClaimBackup, format_time
+from curve_kube.objects.pods import Pod, PodTemplate
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kubectl import recreate, restore_search, restore_sources, restore_steps
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.encryption import Encryption
+from curve_kubectl.migrate.state import claim_ref_of, is_reserved_for
 from curve_kubectl.options import OutputOption
+from curve_kubectl.restore_search import Findings
+from curve_kubectl.restore_sources import Kind, Source, format_time
+from curve_kubectl.restore_steps import data_source_of
+from curve_operator.names import abbreviate
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.cli.terminal import say
-from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.telemetry.claims import NAMESPACE_LABEL
-from curve_storage.units import format_size
+from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound
+from curve_storage.units import format_age, format_size
 
 POLL_SECONDS = 3.0
-_DELETION_SECONDS = 600.0
-_COLUMNS = (
+RETRY_ANNOTATION = "csi.curve.io/retry"
+"""Any change of a PVC makes Kubernetes and the provisioner retry at once, instead of after up to 30 seconds."""
+_SOURCE_COLUMNS = (
     Column("NAMESPACE", lambda row: row["namespace"]),
     Column("PVC", lambda row: row["name"]),
+    Column("SOURCE", lambda row: row["source"]),
     Column("AS OF", lambda row: row["taken"]),
+    Column("AGE", lambda row: format_age(row["age_seconds"]), right=True),
     Column("SIZE", lambda row: format_size(row["size"]), right=True),
-    Column("RESULT", lambda row: row["result"]),
 )
+_COLUMNS = (*_SOURCE_COLUMNS, Column("RESULT", lambda row: row["result"]))
 
 
 @dataclass(frozen=True)
 class Request:
-    """What to restore. An empty `namespace` means all of them, and `classes` maps stored StorageClasses to others."""
+    """What to restore. An empty `namespace` means all of them, and `classes` maps stored StorageClasses to others.
+
+    `sources` has kinds, such as "backup", and references to single sources. It is empty if any source will do.
+    """
 
     namespace: str
     to: str = ""
@@ -60,6 +67,27 @@ class Request:
     at: datetime | None = None
     cluster: str = ""
     classes: Mapping[str, str] = field(default_factory=dict)
+    sources: Sequence[str] = ()
+    replace: bool = False
+
+    @property
+    def kinds(self) -> set[Kind]:
+        """The kinds of sources that may be used. Raises ValueError for an unknown one."""
+        if self.sources:
+            return {Kind(each.partition("/")[0]) for each in self.sources}
+        # A test of the backups in another namespace must not take away the volumes of the real one.
+        return {Kind.SNAPSHOT, Kind.BACKUP} if self.to not in ("", self.namespace) else set(Kind)
+
+    def admits(self, source: Source) -> bool:
+        """Return whether a source matches all conditions of the request."""
+        return (
+            self.namespace in ("", source.namespace)
+            and self.cluster in ("", source.cluster)
+            and (not self.names or source.name in self.names)
+            and (self.at is None or source.taken.replace(microsecond=0) <= self.at)
+            and source.kind in self.kinds
+            and (not self.sources or source.kind in self.sources or source.reference in self.sources)
+        )
 
 
 @dataclass
@@ -70,33 +98,42 @@ class Restore:
     another PVC has the name, "needs a pod" if only a pod can choose its place, and otherwise "failed".
 
     Attributes:
-        history: All backups of the PVC that match the request.
+        history: All sources of the PVC that match the request.
+        existing: The PVC that had the name when the command began.
+        is_replacing: Whether that PVC is to be replaced.
+        is_class_chosen: Whether the user has chosen the StorageClass with `--class`.
         last_event: The provisioner's message that was printed last.
         local: Whether the class may use a local pool, in which case the command must not choose a node.
     """
 
-    backup: ClaimBackup
+    source: Source
     namespace: str
-    history: Sequence[ClaimBackup] = ()
+    history: Sequence[Source] = ()
     storage_class: StorageClass = field(default_factory=StorageClass)
+    existing: PersistentVolumeClaim | None = None
+    is_replacing: bool = False
+    is_class_chosen: bool = False
     result: str = "planned"
     last_event: str = ""
     local: bool = False
 
     def report(self, text: object) -> None:
-        say(f"{self.namespace}/{self.backup.name}: {text}", err=True)
+        say(f"{self.namespace}/{self.source.name}: {text}", err=True)
 
     def fail(self, cause: object) -> None:
         self.result = "failed"
         self.report(f"cannot restore the PVC: {cause}")
 
     def is_source_of(self, claim: PersistentVolumeClaim) -> bool:
-        """Return whether a PVC was created from this restore's backup, by this command or an earlier one."""
-        return _source_of(claim) == claim_backups.source_name(self.backup, self.namespace)
+        """Return whether a PVC was created from this restore's source, by this command or an earlier one."""
+        if self.source.is_copied:
+            return data_source_of(claim) == restore_sources.helper_name(self.source, self.namespace)
+        return claim.spec.volume_name == self.source.id
 
-
-def _source_of(claim: PersistentVolumeClaim) -> str:
-    return claim.spec.data_source.name if claim.spec.data_source else ""
+    @property
+    def is_source_in_use(self) -> bool:
+        """Whether the existing PVC still has the volume of which the source was taken, so that nothing was lost."""
+        return self.existing is not None and self.existing.spec.volume_name == self.source.volume != ""
 
 
 def _warn(warnings: Sequence[str]) -> None:
@@ -104,130 +141,185 @@ def _warn(warnings: Sequence[str]) -> None:
         say(f"warning: {each}", err=True)
 
 
-def select(curve: Curve, request: Request, find_uid: Callable[[str], str] = lambda _: "") -> list[Restore]:
-    """Choose the backup of each PVC, and print warnings about the choice.
+def _age_of(source: Source) -> float:
+    return max((datetime.now(UTC) - source.taken).total_seconds(), 0.0)
+
+
+def select(found: Findings, request: Request, find_uid: Callable[[str], str] = lambda _: "") -> list[Restore]:
+    """Choose the source of each PVC, and print warnings about the choice.
 
     `find_uid` returns the UID that a namespace has now, or "" if it does not exist.
 
     Raises:
-        NotFound: No backup matches, or none of a PVC that the request names.
-        InvalidArgument: A namespace has backups of several clusters.
+        NotFound: No source matches, or none of a PVC that the request names.
+        InvalidArgument: A namespace has sources of several clusters.
     """
-    only = [f"--label={NAMESPACE_LABEL}={request.namespace}"] if request.namespace else []
-    backups, warnings = claim_backups.parse(curve("backup", "list", *only), datetime.now(UTC))
-    _warn(warnings)
-    by_namespace: dict[str, list[ClaimBackup]] = defaultdict(list)
-    for each in backups:
-        if (
-            request.namespace in ("", each.namespace)
-            and request.cluster in ("", each.cluster)
-            and (not request.names or each.name in request.names)
-            and (request.at is None or each.taken.replace(microsecond=0) <= request.at)
-        ):
-            by_namespace[each.namespace].append(each)
-    restores = []
-    for namespace, candidates in sorted(by_namespace.items()):
-        chosen, warnings = claim_backups.choose(candidates)
+    _warn(found.warnings)
+    # A volume that was replaced is newer than its replacement, so a repeated command would otherwise return to it.
+    usable = [each for each in found.sources if not each.is_replaced or each.reference in request.sources]
+    by_namespace: dict[str, list[Source]] = defaultdict(list)
+    for each in filter(request.admits, usable):
+        by_namespace[each.namespace].append(each)
+    restores: dict[tuple[str, str], Restore] = {}
+    for namespace, candidates in by_namespace.items():
+        chosen, warnings = restore_sources.choose(candidates)
         _warn(warnings)
         # A namespace may have been deleted and created again for another tenant. To notice that, `_check_tenant` needs
-        # all backups under this namespace's name, even those that the request excludes.
-        related = [each for each in backups if (each.namespace, each.cluster) == (namespace, candidates[0].cluster)]
+        # all sources under this namespace's name, even those that the request excludes.
+        related = [each for each in usable if (each.namespace, each.cluster) == (namespace, candidates[0].cluster)]
         live_uid = find_uid(namespace)
         for each in chosen:
             history = [other for other in candidates if other.name == each.name]
-            restore = Restore(each, request.to or namespace, history)
-            _check_tenant(restore, related, live_uid, is_named=bool(request.names))
-            restores.append(restore)
-    missing = sorted(set(request.names) - {each.backup.name for each in restores})
+            restore = restores[namespace, each.name] = Restore(each, request.to or namespace, history)
+            if _find_origin(found, request, restore) is None:
+                _check_tenant(restore, related, live_uid, is_named=bool(request.names))
+    # A volume is no longer in the trash once it has been taken back. Older sources must not take its place.
+    for origin in filter(request.admits, found.origins):
+        other = restores.get((origin.namespace, origin.name))
+        if request.to in ("", origin.namespace) and (other is None or _find_origin(found, request, other)):
+            restores[origin.namespace, origin.name] = Restore(origin, origin.namespace)
+    for each in filter(request.admits, found.sources):
+        other = restores.get((each.namespace, each.name))
+        if each not in usable and (other is None or other.source.taken <= each.taken):
+            _warn([f"{each} is in a volume that --replace has set aside. To use it, add --from {each.reference}"])
+    missing = sorted(set(request.names) - {name for _, name in restores})
     if missing or not restores:
         raise NotFound(
-            f"the bucket has no complete backup of {', '.join(missing) or 'a PVC'} that matches",
+            f"there is no deleted volume, snapshot or complete backup of {', '.join(missing) or 'a PVC'} that matches",
             where=f"namespace {request.namespace}" if request.namespace else "",
-            todo="See what it has: kubectl curve restore --all-namespaces --dry-run",
+            todo="See what there is: kubectl curve restore --all-namespaces --list",
         )
-    return restores
+    return [restore for _, restore in sorted(restores.items())]
 
 
-def _check_tenant(restore: Restore, backups: Sequence[ClaimBackup], live_uid: str, *, is_named: bool) -> None:
-    """Warn if the chosen backup is of an earlier namespace of the same name, which may have had another tenant.
+def _find_origin(found: Findings, request: Request, restore: Restore) -> Source | None:
+    """Return the volume that an earlier command has given back to a PVC, unless the chosen source is newer."""
+    for each in filter(request.admits, found.origins):
+        is_same_claim = (each.namespace, each.name) == (restore.namespace, restore.source.name)
+        if is_same_claim and each.taken >= restore.source.taken.replace(microsecond=0):
+            return each
+    return None
 
-    If the present namespace has backups of its own, the restore also fails, unless the user has named the PVC. If it
+
+def _check_tenant(restore: Restore, sources: Sequence[Source], live_uid: str, *, is_named: bool) -> None:
+    """Warn if the chosen source is of an earlier namespace of the same name, which may have had another tenant.
+
+    If the present namespace has sources of its own, the restore also fails, unless the user has named the PVC. If it
     has none, it has probably been created just to restore the lost one.
 
     Args:
-        backups: All backups of namespaces with that name, oldest first.
+        sources: All sources of namespaces with that name, oldest first.
         live_uid: The UID of the namespace, or "" if it does not exist.
     """
-    # If the namespace does not exist, the one that made the newest backup counts as the present one.
-    present_uid = live_uid or backups[-1].namespace_uid
-    if restore.backup.namespace_uid == present_uid:
+    # If the namespace does not exist, the one that made the newest source counts as the present one.
+    present_uid = live_uid or restore_sources.find_latest_namespace(sources)
+    if restore.source.namespace_uid == present_uid:
         return
-    _warn([f"{restore.backup} belongs to an earlier namespace of that name, and may have another tenant's data"])
-    if not is_named and any(each.namespace_uid == present_uid for each in backups):
-        restore.fail("it belongs to an earlier namespace. If the tenant is the same, give its name as an argument")
+    belongs = "belongs" if restore.source.namespace_uid else "may belong"
+    _warn([f"{restore.source} {belongs} to an earlier namespace of that name, and may have another tenant's data"])
+    if not is_named and any(each.namespace_uid == present_uid for each in sources):
+        restore.fail(f"it {belongs} to an earlier namespace. If the tenant is the same, give its name as an argument")
 
 
 def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, bool], request: Request) -> None:
     """Look up the StorageClass and any existing PVC for each restore, and update its result accordingly.
 
     The command may be repeated after an interruption, and a schedule may have made newer backups in between. A PVC
-    that is still being restored then keeps its older backup. The PVCs that do not exist yet get the newer ones, and a
+    that is still being restored then keeps its older source. The PVCs that do not exist yet get the newer ones, and a
     warning says so if that mixes block PVCs of different instants.
 
     `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
     """
     classes = {each.name: each for each in kubectl.list(StorageClass)}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
-    older_block_backups: dict[str, ClaimBackup] = {}
+    older_block_sources: dict[str, Source] = {}
     for each in restores:
-        claim = claims[each.namespace].get(each.backup.name)
+        claim = each.existing = claims[each.namespace].get(each.source.name)
         if claim and (older := _find_older_source(each, claim)):
             if not older.shared:
-                older_block_backups[each.namespace] = older
-            # Follow the restore that is under way. A PVC that is already bound to the older backup counts as existing.
+                older_block_sources[each.namespace] = older
+            # Follow the restore that is under way. A PVC that is already bound to the older source counts as existing.
             if claim.status.phase != "Bound":
-                each.backup = older
-        class_name = request.classes.get(each.backup.storage_class, each.backup.storage_class)
+                each.source = older
+        _check_existing(each, request)
+        # The PVC that is replaced shows what its deployment tool wants now.
+        stored_class = (claim and each.is_replacing and claim.spec.storage_class_name) or each.source.storage_class
+        class_name = request.classes.get(stored_class, stored_class)
         each.storage_class = classes.get(class_name, StorageClass())
-        _set_result(each, claim, class_name, drivers)
-    _warn_of_mixed_instants(restores, older_block_backups)
+        each.is_class_chosen = stored_class in request.classes
+        # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
+        is_unsuitable = drivers.get(each.storage_class.provisioner) != each.source.shared
+        if each.result in ("planned", "pending") and each.source.is_copied and is_unsuitable:
+            each.fail(
+                f"this Curve cluster has no StorageClass {class_name!r} for "
+                f"{'shared' if each.source.shared else 'block'} volumes. Create it, or choose another with "
+                f"--class {stored_class}=NAME"
+            )
+    _warn_of_mixed_instants(restores, older_block_sources)
 
 
-def _find_older_source(restore: Restore, claim: PersistentVolumeClaim) -> ClaimBackup | None:
-    """Return the backup from which an earlier command has created a PVC, if that is not the one chosen now."""
-    sources = {claim_backups.source_name(backup, restore.namespace): backup for backup in restore.history}
-    source = sources.get(_source_of(claim))
-    return None if source == restore.backup else source
+def _find_older_source(restore: Restore, claim: PersistentVolumeClaim) -> Source | None:
+    """Return the source that an earlier command has copied into a PVC, if that is not the one chosen now."""
+    sources = {restore_sources.helper_name(each, restore.namespace): each for each in restore.history}
+    source = sources.get(data_source_of(claim))
+    return None if source == restore.source else source
 
 
-def _set_result(
-    restore: Restore, claim: PersistentVolumeClaim | None, class_name: str, drivers: Mapping[str, bool]
-) -> None:
-    """Update a restore's result from the PVC that has its name, if any, and from its StorageClass."""
-    backup = restore.backup
-    if claim and claim.is_deleting:
+def _check_existing(restore: Restore, request: Request) -> None:
+    """Update a restore from the PVC that has its name, if any."""
+    claim = restore.existing
+    source = restore.source
+    if claim is None:
+        return
+    is_bound = claim.status.phase == "Bound"
+    # By naming it, the user can return to the same snapshot or backup again and again.
+    is_wanted_again = request.replace and is_bound and source.is_copied and source.reference in request.sources
+    if claim.is_deleting:
         restore.fail("a PVC of this name is still being deleted. Repeat the command when it is gone")
-    elif claim and not restore.is_source_of(claim):
+    elif restore.is_source_of(claim) and not is_wanted_again:
+        # The volume of an interrupted command may still be in the trash.
+        if source.entry is None:
+            restore.result = "restored" if is_bound else "pending"
+        if request.replace and restore.result == "restored":
+            restore.report(f"it has already been restored from {source.reference}. To replace it, use --from KIND/NAME")
+    elif not request.replace:
         restore.result = "exists"
-        restore.report("the PVC exists, and is left unchanged. To restore it, delete it first or use --to")
-    # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
-    elif drivers.get(restore.storage_class.provisioner) != backup.shared:
-        restore.fail(
-            f"this Curve cluster has no StorageClass {class_name!r} for {'shared' if backup.shared else 'block'} "
-            f"volumes. Create it, or choose another with --class {backup.storage_class}=NAME"
-        )
-    elif claim:
-        restore.result = "restored" if claim.status.phase == "Bound" else "pending"
+        restore.report("the PVC exists, and is left unchanged. To restore it and keep its volume, add --replace")
+    elif claim.spec.volume_mode != source.claim.spec.volume_mode:
+        restore.fail(f"the existing PVC has the volumeMode {claim.spec.volume_mode}, unlike its source")
+    else:
+        restore.is_replacing = True
 
 
-def _warn_of_mixed_instants(restores: Sequence[Restore], earlier: Mapping[str, ClaimBackup]) -> None:
-    """Warn of each namespace that gets newer block backups than the one that was `earlier` restored into it."""
+def check_obstacles(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
+    """Fail each restore whose PVC would get another volume, or would replace one that a pod uses."""
+    planned = [each for each in restores if each.result == "planned"]
+    reserved = [each for each in kubectl.list(PersistentVolume) if not claim_ref_of(each).uid] if planned else []
+    replacing = _clients(kubectl, [each for each in planned if each.is_replacing])
+    pods = {namespace: user.list(Pod) for namespace, user in replacing.items()}
+    for each in planned:
+        name = each.source.name
+        others = [volume.name for volume in reserved if is_reserved_for(volume, each.namespace, name)]
+        others = [other for other in others if each.source.is_copied or other != each.source.id]
+        # A pod that has completed also prevents the deletion of its PVC.
+        users = [pod.name for pod in pods.get(each.namespace, ()) if pod.spec.node_name and name in pod.claim_names]
+        if others:
+            each.fail(
+                f"pv/{others[0]} is reserved for its name, and would be bound instead. Finish the restore or migration "
+                "that has reserved it, or delete that PersistentVolume"
+            )
+        elif users and each.is_replacing:
+            each.fail(f"these pods use the existing one: {abbreviate(users)}. Stop them, and repeat the command")
+
+
+def _warn_of_mixed_instants(restores: Sequence[Restore], earlier: Mapping[str, Source]) -> None:
+    """Warn of each namespace that gets newer block sources than the one that was `earlier` restored into it."""
     # A schedule backs up the block PVCs of a namespace at one instant. Restoring some of them from one run and the rest
     # from a later one loses that consistency, for example between a database and its replica.
-    unfinished = {each.namespace for each in restores if each.result == "planned" and not each.backup.shared}
+    unfinished = {each.namespace for each in restores if each.result == "planned" and not each.source.shared}
     _warn(
         [
-            f"an earlier command has restored {source}, and this one uses later backups, so a replica can be ahead "
+            f"an earlier command has restored {source}, and this one uses later sources, so a replica can be ahead "
             f"of its source. For the same instant, use --at {format_time(source.taken)}"
             for namespace, source in earlier.items()
             if namespace in unfinished
@@ -235,22 +327,29 @@ def _warn_of_mixed_instants(restores: Sequence[Restore], earlier: Mapping[str, C
     )
 
 
-def check_encryption(curve: Curve, restores: Sequence[Restore], request: Request) -> None:
-    """Fail each restore of an encrypted PVC into a StorageClass that does not encrypt.
+def check_encryption(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore]) -> None:
+    """Fail each copy of an encrypted PVC into a StorageClass that does not encrypt.
 
     If the user has chosen that class with `--class`, only print a warning.
     """
-    encrypted = [each for each in restores if each.result == "planned" and each.backup.source_encrypted]
     encryption = Encryption(curve)
-    for each in encrypted:
+
+    def was_encrypted(restore: Restore) -> bool:
+        source = restore.source
+        if source.kind is not Kind.SNAPSHOT or source.storage_class in ("", restore.storage_class.name):
+            return source.is_encrypted
+        former = kubectl.get(StorageClass, source.storage_class)
+        return former is not None and encryption.is_class_encrypted(former)
+
+    for each in restores:
         name = each.storage_class.name
-        if encryption.is_class_encrypted(each.storage_class):
+        if each.result != "planned" or not was_encrypted(each) or encryption.is_class_encrypted(each.storage_class):
             continue
         problem = f"it was encrypted, but the StorageClass {name!r} " + (
-            "has no encrypted file system" if each.backup.shared else "does not encrypt"
+            "has no encrypted file system" if each.source.shared else "does not encrypt"
         )
-        if each.backup.storage_class in request.classes:
-            _warn([f"{each.namespace}/{each.backup.name}: {problem}"])
+        if each.is_class_chosen:
+            _warn([f"{each.namespace}/{each.source.name}: {problem}"])
         else:
             each.fail(f"{problem}. Choose another with --class {name}=NAME, or accept this with --class {name}={name}")
 
@@ -260,7 +359,7 @@ def mark_local(curve: Curve, restores: Sequence[Restore]) -> None:
 
     A pool that does not exist yet also counts, because it may be local.
     """
-    named = [each for each in restores if each.storage_class.parameters.get("pool")]
+    named = [each for each in restores if each.source.is_copied and each.storage_class.parameters.get("pool")]
     # A local pool is listed only as POOL@NODE, so the plain name that a class gives it is not in the list.
     listed = {each["name"] for each in curve("pool", "list")} if named else set()
     for each in named:
@@ -275,40 +374,52 @@ def _list_claims(user: Kubectl) -> dict[str, PersistentVolumeClaim]:
     return {each.name: each for each in user.list(PersistentVolumeClaim)}
 
 
-def create(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
+def create(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore]) -> None:
     """Create the missing namespaces and PVCs. The failure of one PVC does not affect the others."""
     planned = [each for each in restores if each.result == "planned"]
+    for each in planned:
+        source = each.source
+        each.report(f"restoring {source.reference} of {format_time(source.taken)}, {format_age(_age_of(source))} ago")
     clients = _clients(kubectl, planned)
     for user in clients.values():
         user.ensure_namespace()
         # An earlier attempt may have left objects that are bound to a VolumeSnapshot that no longer exists.
-        clean_up(user)
+        restore_steps.delete_helpers(user)
     for each in planned:
-        name = each.storage_class.name
-        driver = each.storage_class.provisioner
-        content, snapshot, claim = claim_backups.build_manifests(each.backup, each.namespace, name, driver)
-        user = clients[each.namespace]
         try:
-            user.create(content)
-            user.create(snapshot)
-            _allow_size(user, snapshot["metadata"]["name"], claim["spec"]["resources"]["requests"]["storage"])
-            # The PVC comes last, so that it never exists without its source.
-            recreate.create_claim(user, claim)
+            _start(clients[each.namespace], curve, each)
         except CurveError as error:
             each.fail(error)
         else:
             each.result = "pending"
-            each.report(f"restoring the backup of {format_time(each.backup.taken)}")
 
 
-def _allow_size(user: Kubectl, snapshot: str, size: str) -> None:
-    """Let a PVC of this size use a VolumeSnapshot that the command has created.
-
-    The provisioner refuses a PVC that requests less than the snapshot's `restoreSize`, which is the rounded size of the
-    volume. The snapshot controller keeps a size that is already set, and the driver makes the volume large enough.
-    """
-    status = {"status": {"restoreSize": size}}
-    user.call(lambda kube: kube.patch(VolumeSnapshot, snapshot, user.namespace, status, subresource="status"))
+def _start(user: Kubectl, curve: Curve, restore: Restore) -> None:
+    """Prepare the source of a restore, and create its PVC. Raises CurveError."""
+    source = restore.source
+    replaced = restore.existing if restore.is_replacing else None
+    if restore.existing and replaced is None:
+        restore_steps.take_back_volume(user, curve, source)
+        return
+    record = source.claim
+    if replaced and (live := user.get_manifest(PersistentVolumeClaim, source.name)):
+        record = claim_record.from_live_claim(live)
+    manifest = restore_sources.build_claim(source, record, restore.namespace, restore.storage_class.name)
+    restore_steps.check_admission(user, manifest, replaced)
+    # A PVC without a volume would bind to the reserved one just before its deletion.
+    if replaced and not replaced.spec.volume_name:
+        restore_steps.set_aside(user, replaced)
+    # The source comes before the PVC, so that the PVC never exists without it.
+    if source.is_copied:
+        size = manifest["spec"]["resources"]["requests"]["storage"]
+        restore_steps.create_helpers(user, source, restore.storage_class.provisioner, size)
+    else:
+        restore_steps.take_back_volume(user, curve, source)
+    if replaced and replaced.spec.volume_name and (old := restore_steps.set_aside(user, replaced)):
+        restore.report(f"its old volume pv/{old} is retained. To go back, use --replace --from {Kind.RETAINED}/{old}")
+    # A controller may have created the PVC first. `_follow` finds out whether that one gets the data.
+    with suppress(AlreadyExists):
+        restore_steps.create_claim(user, manifest, has_replaced=replaced is not None)
 
 
 def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
@@ -321,7 +432,7 @@ def wait(kubectl: Kubectl, restores: Sequence[Restore], seconds: float) -> None:
             messages = {each.involved_object.uid: each.message for each in events}
             for each in pending:
                 if each.namespace == namespace:
-                    _follow(user, each, claims.get(each.backup.name), messages)
+                    _follow(user, each, claims.get(each.source.name), messages)
         if time.monotonic() >= deadline:
             return
         if any(each.result == "pending" for each in pending):
@@ -333,11 +444,20 @@ def _follow(user: Kubectl, restore: Restore, claim: PersistentVolumeClaim | None
 
     `messages` has a provisioning event for each PVC UID.
     """
-    if claim is None or not restore.is_source_of(claim):
+    if claim is None:
         restore.fail("it was deleted in the meantime")
+        return
+    may_bind = not restore.source.is_copied and not claim.spec.volume_name
+    if not (may_bind or restore.is_source_of(claim)):
+        restore.fail("something else has created it in the meantime. Suspend that, and repeat with --replace")
         return
     if claim.status.phase == "Bound":
         restore.result = "restored"
+        return
+    if not restore.source.is_copied:
+        # Kubernetes may have seen the PVC before the reservation. A change makes it look again at once.
+        with suppress(NotFound):
+            user.annotate(claim, {RETRY_ANNOTATION: format_time(datetime.now(UTC))})
         return
     # The provisioner reports a download that is still running as a failure, with its progress.
     message = messages.get(claim.uid, "").rpartition("desc = ")[2]
@@ -365,42 +485,31 @@ def choose_node(user: Kubectl, storage_class: StorageClass) -> str:
     return next((each.name for each in nodes if each.is_ready), "")
 
 
-def clean_up(user: Kubectl) -> None:
-    """Delete the VolumeSnapshots and contents that restores into a namespace have created and no longer need.
-
-    Those that an unbound PVC still refers to are kept, and so are the backups themselves.
-    """
-    restored = selectors.match_labels({RESTORED_LABEL: user.namespace})
-    for kind in (VolumeSnapshot, VolumeSnapshotContent):
-        found = {each.name for each in user.list(kind, labels=restored)}
-        needed = {_source_of(each) for each in user.list(PersistentVolumeClaim) if each.status.phase != "Bound"}
-        unused = sorted(found - needed)
-        for name in unused:
-            user.delete(kind, name)
-        for name in unused:
-            user.wait_until_deleted(kind, name, _DELETION_SECONDS)
+def _clean_up(user: Kubectl, results: Mapping[str, str]) -> None:
+    """Finish what this command or an interrupted one has left in a namespace. `results` is by the name of the PVC."""
+    for claim in user.list(PersistentVolumeClaim):
+        if recreate.needs_handover(claim):
+            recreate.hand_over(user, claim.name)
+        if results.get(claim.name) == "restored":
+            restore_steps.restore_policy(user, claim)
+    restore_steps.delete_helpers(user)
 
 
 def run(
     kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], request: Request, seconds: float, *, dry_run: bool
 ) -> list[Restore]:
     """Restore PVCs, waiting at most `seconds` for their data, and return the result for each."""
-
-    def find_uid(namespace: str) -> str:
-        found = kubectl.get(Namespace, namespace)
-        return found.uid if found else ""
-
-    restores = select(curve, request, find_uid)
+    found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)
+    restores = select(found, request, partial(restore_search.find_namespace_uid, kubectl))
     check(kubectl, [each for each in restores if each.result == "planned"], drivers, request)
-    check_encryption(curve, restores, request)
+    check_obstacles(kubectl, restores)
+    check_encryption(kubectl, curve, restores)
     mark_local(curve, restores)
     if not dry_run:
-        create(kubectl, restores)
+        create(kubectl, curve, restores)
         wait(kubectl, restores, seconds)
         for user in _clients(kubectl, restores).values():
-            for claim in filter(recreate.needs_handover, user.list(PersistentVolumeClaim)):
-                recreate.hand_over(user, claim.name)
-            clean_up(user)
+            _clean_up(user, {each.source.name: each.result for each in restores if each.namespace == user.namespace})
     return restores
 
 
@@ -430,48 +539,86 @@ def _parse_time(text: str) -> datetime:
         raise InvalidArgument(f"{text!r} is not a time", todo="Use a form such as 2027-01-31T12:00Z") from None
 
 
+def _describe(source: Source, namespace: str) -> dict[str, Any]:
+    return {
+        "namespace": namespace,
+        "name": source.name,
+        "source": source.reference,
+        "taken": format_time(source.taken),
+        "age_seconds": int(_age_of(source)),
+        "size": source.size,
+    }
+
+
+def count_unfinished(restores: Sequence[Restore], request: Request, *, dry_run: bool) -> int:
+    """Return how many PVCs do not have the data that the user has asked for."""
+    if dry_run:
+        return sum(each.result == "failed" for each in restores)
+    # The healthy PVCs of a namespace are no failure, unlike the empty ones that a deployment tool has created.
+    left = [each for each in restores if each.result == "exists" and (request.names or not each.is_source_in_use)]
+    return len(left) + sum(each.result in ("failed", "pending") for each in restores)
+
+
 def restore_claims(
     context: typer.Context,
     names: Annotated[list[str] | None, typer.Argument(metavar="[PVC]...", help="Restore only these PVCs.")] = None,
     to: Annotated[str, typer.Option("--to", help="Restore into this namespace instead.")] = "",
     everything: Annotated[bool, typer.Option("--all-namespaces", "-A", help="Restore every namespace.")] = False,
-    at: Annotated[str, typer.Option(help="Ignore backups after this time, such as 2027-01-31T12:00Z.")] = "",
+    sources: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--from",
+            metavar="KIND[/NAME]",
+            help="Use only sources of the kind trash, retained, snapshot or backup, or only this one. Repeatable.",
+        ),
+    ] = None,
+    at: Annotated[str, typer.Option(help="Ignore sources after this time, such as 2027-01-31T12:00Z.")] = "",
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Replace existing PVCs, and retain their volumes.")
+    ] = False,
     cluster_id: Annotated[str, typer.Option(help="The cluster that made the backups, if there are several.")] = "",
     classes: Annotated[
         list[str] | None, typer.Option("--class", help="Replace a StorageClass, as in OLD=NEW. Repeatable.")
     ] = None,
+    list_all: Annotated[bool, typer.Option("--list", help="Only list all sources, oldest first.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be restored.")] = False,
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for the data.")] = 86400.0,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Restore the PVCs of a namespace from their latest backups, and wait until they are bound.
+    """Restore the PVCs of a namespace, each from its newest source, and wait until they are bound.
 
-    The namespace is created if it is missing, and PVCs that exist are left unchanged. To continue after an
-    interruption, repeat the command.
+    A source is a volume in the trash, a retained volume, a snapshot or a backup. The namespace is created if it is
+    missing. To continue after an interruption, repeat the command.
     """
     kubectl: Kubectl = context.obj
     if everything and (to or names):
         raise InvalidArgument("--all-namespaces takes neither --to nor names of PVCs", todo="Use --namespace")
     if not all("=" in each for each in classes or ()):
         raise InvalidArgument("--class needs two names", todo="Use the form OLD=NEW")
+    if unknown := [each for each in sources or () if each.partition("/")[0] not in list(Kind)]:
+        raise InvalidArgument(f"{unknown[0]!r} is not a kind of source", todo=f"Use one of {', '.join(Kind)}")
     request = Request(
         namespace="" if everything else kubectl.for_claims().namespace,
         to=to,
-        names=names or (),
+        names=[each.removeprefix("pvc/") for each in names or ()],
         at=_parse_time(at) if at else None,
         cluster=cluster_id,
         classes={old: new for old, _, new in (each.partition("=") for each in classes or ())},
+        sources=sources or (),
+        replace=replace,
     )
     curve = kubectl.in_controller(kubectl.list_driver_pods())
-    restores = run(kubectl, curve, find_installed_drivers(kubectl), request, timeout, dry_run=dry_run)
-    rows = [
-        {"namespace": each.namespace, "name": each.backup.name, "backup": each.backup.id, "size": each.backup.size}
-        | {"taken": format_time(each.backup.taken), "result": each.result}
-        for each in restores
-    ]
+    drivers = find_installed_drivers(kubectl)
+    if list_all:
+        found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)
+        _warn(found.warnings)
+        rows = [_describe(each, each.namespace) for each in found.sources if request.admits(each)]
+        show_rows(rows, _SOURCE_COLUMNS, output, empty="There is nothing from which to restore a PVC.")
+        return
+    restores = run(kubectl, curve, drivers, request, timeout, dry_run=dry_run)
+    rows = [_describe(each.source, each.namespace) | {"result": each.result} for each in restores]
     show_rows(rows, _COLUMNS, output, empty="")
-    unfinished = ("failed",) if dry_run else ("failed", "pending")
-    if count := sum(each.result in unfinished for each in restores):
+    if count := count_unfinished(restores, request, dry_run=dry_run):
         raise FailedPrecondition(
             f"{count} of {len(restores)} PVC(s) are not restored",
             todo="Remove the causes that are shown above, and repeat the command. Downloads continue in the meantime",

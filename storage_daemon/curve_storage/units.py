@@ -55,6 +55,14 @@ def format_time(milliseconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(milliseconds // 1000))
 
 
+def format_age(seconds: float) -> str:
+    """Format an age in the largest unit of which it has at least two, such as "36h" or "2d"."""
+    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length:.0f}{unit}"
+    return f"{int(seconds)}s"
+
+
 def format_size(size: float) -> str:
     """Format a byte count in binary units with at most one decimal, such as '1 GiB' for 1073741824."""
     value = float(size)

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from curve_csi.block.trash import record_persistent_volume
+from curve_csi.kube.deleted_volumes import labels_for_trash
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.storage import PersistentVolume
-from curve_kubectl import trash
+from curve_kubectl import restore_sources
 from curve_kubectl.migrate import manifests
 from curve_kubectl.migrate.state import Migration, Request, find_migration
 from curve_operator import names
@@ -26,7 +26,6 @@ from curve_operator.model import daemon_config
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.pki import keyring
-from curve_storage.proto import mds_pb2
 from curve_storage.telemetry import claims
 from tests.formats.sample import Sample
 
@@ -88,23 +87,21 @@ class KubernetesRecords(Sample):
         assert (final["metadata"]["name"], final["metadata"]["labels"]) == ("orders", {"app": "shop"})
         assert _CLAIM["spec"].items() <= final["spec"].items()
 
-        row = {"id": 7, "size": 1, "status": "deleted", "created": "", "deleted": "", "labels": records["deleted"]}
-        (deleted,) = trash.list_deleted(lambda *_: [row], "shop")
-        assert (deleted.name, deleted.persistent_volume, deleted.spec) == ("orders", "pv", _VOLUME["spec"])
+        # The sample has no valid handle, so that part is replaced.
+        spec = json.loads(records["deleted"][claims.SPEC_LABEL])
+        assert spec == _VOLUME["spec"]
+        spec |= {"accessModes": ["ReadWriteOnce"], "csi": {"driver": "block", "volumeHandle": "1.c.default.7"}}
+        labels = records["deleted"] | {claims.SPEC_LABEL: json.dumps(spec)}
+        row = {"id": 7, "size": 1, "status": "deleted", "deleted": _FIRST.isoformat(), "labels": labels}
+        (deleted,), _ = restore_sources.parse_trash([row], "", {"block": False}, "shop")
+        assert (deleted.name, deleted.id) == ("orders", "pv")
 
 
 async def _labels_of_deleted_volume() -> dict[str, str]:
-    labels = {claims.PERSISTENT_VOLUME_LABEL: "pv"}
-
     async def read(name: str) -> Any:
         return _VOLUME
 
-    async def update(request: mds_pb2.UpdateVolumeRequest, timeout: float) -> None:
-        labels.update(request.labels)
-
-    backend: Any = SimpleNamespace(client=SimpleNamespace(namespace=SimpleNamespace(UpdateVolume=update)))
-    await record_persistent_volume(backend, mds_pb2.Volume(labels=labels), "handle", read)
-    return labels
+    return await labels_for_trash({claims.PERSISTENT_VOLUME_LABEL: "pv"}, "handle", read)
 
 
 def _derived_names() -> list[Any]:

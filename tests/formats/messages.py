@@ -7,7 +7,6 @@ import io
 import json
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +18,7 @@ from curve_csi.fs.snapshots import ids as fs_snapshots
 from curve_csi.snapshots import claims, handles
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.storage import PersistentVolumeClaim
-from curve_kubectl import claim_backups
+from curve_kubectl import restore_sources
 from curve_storage.block.chunkserver.copyset import commands, raft_snapshot_delta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
 from curve_storage.clock import ManualClock
@@ -321,7 +320,7 @@ class KubernetesNames(Sample):
         row = {"id": "b", "cluster_id": "c", "created": "2026-01-01T00:00:00Z", "volume_path": "/v", "filesystem": ""}
         row |= {"name": "nightly", "state": "done"}
         row |= {"size": 1, "used_bytes": 1, "source_encrypted": False, "labels": names["labels"]}
-        (backup,), warnings = claim_backups.parse([row], datetime.now(UTC))
+        (backup,), warnings = restore_sources.parse_backups([row])
         assert (backup.namespace, backup.name, backup.storage_class, warnings) == ("shop", "orders", "fast", [])
 
 

@@ -41,14 +41,17 @@ NOT_FROZEN = (
     "curve_storage.playground.",
     "curve_kubectl.status.",
     # These only validate what others have written. KubernetesNames and KubernetesRecords have samples of that.
-    "curve_kubectl.claim_backups._",
+    "curve_kubectl.restore_sources._",
     "curve_kube.claim_record.",
     # A cache that cannot be verified is discarded.
     "curve_storage.fs.client.cache.",
 )
 """Prefixes of the qualified names of the types that are exempt from having a format sample."""
 
-RENAMED: dict[str, str] = {}
+RENAMED: dict[str, str] = {
+    "curve_kubectl.claim_backups": "curve_kubectl.restore_sources",
+    "curve_kubectl.replication._RETRY": "curve_kubectl.restore.RETRY_ANNOTATION",
+}
 """The present name of each module, class or attribute that has another name in a sample."""
 
 

@@ -18,11 +18,12 @@ from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
 
-from curve_csi.block import capabilities, io_limits, parameters, placement, trash, volume_id
-from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
+from curve_csi.block import capabilities, io_limits, parameters, placement, volume_id
+from curve_csi.block.backend import FILESYSTEM_LABEL, MDS_TIMEOUT, BlockBackend
 from curve_csi.block.snapshots.backups import BlockBackups
 from curve_csi.block.snapshots.local import LocalSnapshots
 from curve_csi.block.snapshots.sources import VolumeSources
+from curve_csi.kube.deleted_volumes import PersistentVolumeReader, labels_for_trash
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
@@ -89,7 +90,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         self,
         backend: BlockBackend,
         nodes: NodeDirectory,
-        persistent_volumes: trash.PersistentVolumeReader | None = None,
+        persistent_volumes: PersistentVolumeReader | None = None,
     ) -> None:
         super().__init__(LocalSnapshots(backend), BlockBackups(backend))
         self._persistent_volumes = persistent_volumes
@@ -191,7 +192,10 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
             purge = volume.labels.get(parameters.PURGE_LABEL) == "purge"
             # Store the description of the PersistentVolume with the volume, for a later recovery from the trash.
             if self._persistent_volumes and not purge:
-                await trash.record_persistent_volume(self._backend, volume, request.volume_id, self._persistent_volumes)
+                labels = await labels_for_trash(volume.labels, request.volume_id, self._persistent_volumes)
+                if labels:
+                    update = mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), labels=labels)
+                    await self._backend.client.namespace.UpdateVolume(update, timeout=MDS_TIMEOUT)
             await self._backend.delete(volume, purge=purge)
         return csi.DeleteVolumeResponse()
 

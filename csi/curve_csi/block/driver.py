@@ -18,9 +18,9 @@ from curve_csi.block.node import NodeService
 from curve_csi.block.ownership_api import OwnershipApi
 from curve_csi.block.snapshots.changed_blocks import SnapshotMetadataService
 from curve_csi.block.snapshots.groups import GroupControllerService
-from curve_csi.block.trash import read_persistent_volume
 from curve_csi.block.trim import Trimmer
 from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_csi.kube.deleted_volumes import read_persistent_volume
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc

@@ -7,6 +7,7 @@ Several methods call `FilesystemBackend.size` only because it raises NotFound fo
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from curve_csi.fs import capabilities, parameters, volume_id
@@ -14,6 +15,7 @@ from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.fs.snapshots.backups import DirectoryBackups
 from curve_csi.fs.snapshots.local import DirectorySnapshots
 from curve_csi.fs.snapshots.sources import DirectorySources
+from curve_csi.kube.deleted_volumes import PersistentVolumeReader, labels_for_trash
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
@@ -22,13 +24,16 @@ from curve_csi.spec import capacity, validation
 from curve_csi.spec.health import ClusterHealth, Condition, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
-from curve_storage.errors import InvalidArgument, Unimplemented
+from curve_storage.errors import InvalidArgument, NotFound, Unimplemented
 
 
 class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for shared volumes, with one operation per volume at a time."""
 
-    def __init__(self, backend: FilesystemBackend, driver: str) -> None:
+    def __init__(
+        self, backend: FilesystemBackend, driver: str, persistent_volumes: PersistentVolumeReader | None = None
+    ) -> None:
+        self._persistent_volumes = persistent_volumes
         self._backend = backend
         self._locks = OperationLocks()
         local = DirectorySnapshots(backend, driver)
@@ -61,8 +66,19 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
         with self._locks.hold(require(request.volume_id, "volume_id"), "DeleteVolume"):
+            if self._persistent_volumes:
+                await self._record_claim(request.volume_id, self._persistent_volumes)
             await self._backend.delete(request.volume_id)
         return csi.DeleteVolumeResponse()
+
+    async def _record_claim(self, csi_id: str, read: PersistentVolumeReader) -> None:
+        """Store the description of the PersistentVolume with a volume, for a later restore from the trash."""
+        with suppress(NotFound):
+            volume = volume_id.parse(csi_id)
+            is_own = volume.cluster == await self._backend.cluster_id()
+            directory = await self._backend.find_directory(volume) if is_own else None
+            if directory and (labels := await labels_for_trash(directory.labels, csi_id, read)):
+                await self._backend.set_labels(volume, labels)
 
     async def ControllerExpandVolume(
         self, request: csi.ControllerExpandVolumeRequest, context: Any

@@ -8,6 +8,7 @@ from curve_csi.fs.mount_access import MountAccessPublisher
 from curve_csi.fs.node import NodeService
 from curve_csi.fs.node_mounts import NodeMounts
 from curve_csi.host.volumehost_client import VolumeHostClient
+from curve_csi.kube.deleted_volumes import read_persistent_volume
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.services import BackgroundTask, Services
@@ -26,7 +27,7 @@ def _controller(
     if options.publish:
         kube = KubeClient(DirectConnection(credentials.in_cluster(), short_lived=True))
         background_tasks.append(MountAccessPublisher(kube, cluster.mds, options.driver).run)
-    return ControllerService(backend, options.driver), background_tasks
+    return ControllerService(backend, options.driver, read_persistent_volume), background_tasks
 
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:

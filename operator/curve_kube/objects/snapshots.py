@@ -58,6 +58,7 @@ class ContentSpec(Record, frozen=True):
     deletion_policy: str = ""
     source: ContentSource = field(default_factory=ContentSource)
     volume_snapshot_class_name: str = ""
+    source_volume_mode: str = ""
     volume_snapshot_ref: ObjectReference = field(default_factory=ObjectReference)
 
 
@@ -66,6 +67,7 @@ class ContentStatus(Record, frozen=True):
 
     snapshot_handle: str = ""
     creation_time: int = 0
+    restore_size: int = 0
     ready_to_use: bool = False
     error: DriverError | None = None
 

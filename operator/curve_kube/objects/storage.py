@@ -89,6 +89,7 @@ class VolumeStatus(Record, frozen=True):
     """The status of a PersistentVolume."""
 
     phase: str = ""
+    last_phase_transition_time: str = ""
 
 
 class PersistentVolume(KubeObject, frozen=True):

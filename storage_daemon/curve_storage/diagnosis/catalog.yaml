@@ -140,7 +140,7 @@ volume_missing:
   link: volume
   summary: The PVC's volume does not exist.
   remedy: If it was deleted, recover it from the trash or restore a backup.
-  runbook: how-to/recover-deleted-data.md#recover-a-block-pvc
+  runbook: how-to/recover-deleted-data.md#recover-a-volume-without-a-pvc
 pod_unschedulable:
   <<: &starting
     effect: stuck

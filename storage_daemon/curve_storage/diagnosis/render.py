@@ -26,7 +26,7 @@ from curve_storage.diagnosis.report import (
     format_latency,
     format_names,
 )
-from curve_storage.units import format_size
+from curve_storage.units import format_age, format_size
 from curve_storage.untrusted import printable
 
 # The colors of the severities, states and verdicts. A cell gets one if its whole text is such a word.
@@ -143,16 +143,11 @@ def render_impact(impact: Impact) -> RenderableType:
 
 
 def _format_age(latest: Latest, now: float) -> str:
-    """Format an age in the largest unit of which it has at least two, such as "36h" or "2d"."""
     if latest.state == "unknown":
         return "unknown"
     if latest.time is None:
         return "none"
-    seconds = max(now - latest.time, 0)
-    for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f}{unit}"
-    return f"{int(seconds)}s"
+    return format_age(max(now - latest.time, 0))
 
 
 def _format_schedule(schedule: Schedule) -> str:

@@ -7,18 +7,20 @@ accounts of their Deployments.
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import yaml
+from structlog.testing import capture_logs
 
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.workloads import Deployment
@@ -26,6 +28,7 @@ from curve_kubectl import restore
 from curve_kubectl.client import Kubectl
 from curve_operator.names import ANNOTATION_OPERATOR
 from curve_storage.block.client.volume import BlockVolume
+from curve_storage.cli import main as cli
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.fs.admin import lifecycle
@@ -51,10 +54,19 @@ class LocalInstallation:
     """One Kubernetes cluster with Curve. Commands act on the default namespace.
 
     With `shared`, it also has the file system driver, and mounts the file system `shared`, which needs root.
+    With `recover`, the controller also runs its background loops, which record the PVCs in their volumes.
     """
 
     def __init__(
-        self, directory: Path, bucket: Path, stack: ExitStack, *, shared: bool, disks: int, local_pools: tuple[str, ...]
+        self,
+        directory: Path,
+        bucket: Path,
+        stack: ExitStack,
+        *,
+        shared: bool,
+        disks: int,
+        local_pools: tuple[str, ...],
+        recover: bool,
     ) -> None:
         self.directory = directory
         self.bucket = bucket
@@ -91,14 +103,14 @@ class LocalInstallation:
             (directory / FILESYSTEM).mkdir()
             mount = MountRequest(filesystem=FILESYSTEM, path=str(directory / FILESYSTEM))
             FsPlayground(playground, directory).host("MountFilesystem", mount)
-        self._start_drivers(["", "fs-"] if shared else [""])
+        self._start_drivers(["", "fs-"] if shared else [""], recover)
         self._start_container("curve-snapshot-controller", "snapshot-controller", "snapshot-controller")
 
-    def _start_drivers(self, prefixes: list[str]) -> None:
+    def _start_drivers(self, prefixes: list[str], recover: bool) -> None:
         sockets = {prefix: self.directory / f"{prefix}csi.sock" for prefix in prefixes}
         options = [f"--{prefix}endpoint=unix:{socket}" for prefix, socket in sockets.items()]
-        from_chart = self._arguments("curve-csi-controller", "driver")
-        options += [each for each in from_chart if each.startswith(("--replication", "--cluster-resource"))]
+        wanted = ("--replication", "--cluster-resource", *(["--recover"] if recover else []))
+        options += [each for each in self._arguments("curve-csi-controller", "driver") if each.startswith(wanted)]
         options += [f"--client={self.layout.client_file}", f"--node={NODE}"]
         kubeconfig = self.kubeconfig("curve-csi-controller")
         self.start("driver", sys.executable, "-m", "curve_csi", "controller", *options, KUBECONFIG=kubeconfig)
@@ -191,18 +203,20 @@ class LocalInstallation:
         self.until("the guard gives the reason", lambda: reason in self.plane.kubectl(*probe).stderr)
         assert f"cannot uninstall curve: {reason}" in self.helm("uninstall", "curve")
 
+    def curve(self, *arguments: str) -> Any:
+        """Run a `curve` command, and return its JSON output. A process for each would take much longer."""
+        # Log entries would otherwise be mixed into the output.
+        with capture_logs(), redirect_stdout(io.StringIO()) as output:
+            cli.app([*arguments, "--output=json", f"--config={self.layout.client_file}"], standalone_mode=False)
+        return json.loads(output.getvalue())
+
     def restore(self, request: restore.Request, seconds: float = 120) -> dict[str, str]:
         """Do what `kubectl curve restore` does, although no pod runs, and return the result for each PVC."""
-
-        def curve(*arguments: str) -> Any:
-            command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]
-            return json.loads(subprocess.check_output([*command, f"--config={self.layout.client_file}"]))
-
         pod = from_manifest(Deployment, self.get("deployment", "curve-csi-controller", "-n", NAMESPACE)).spec.template
         kubectl = Kubectl([f"--kubeconfig={self.plane.kubeconfig}"], NAMESPACE)
         with patch.dict(os.environ, PATH=f"{program('kubectl').parent}:{os.environ['PATH']}"):
-            done = restore.run(kubectl, curve, restore.find_drivers([pod]), request, seconds, dry_run=False)
-        return {each.backup.name: each.result for each in done}
+            done = restore.run(kubectl, self.curve, restore.find_drivers([pod]), request, seconds, dry_run=False)
+        return {each.source.name: each.result for each in done}
 
     def file_in(self, claim: str) -> Path:
         """Return the path of a file in a shared PVC."""
@@ -245,10 +259,18 @@ class LocalInstallation:
 
 @contextmanager
 def installed(
-    directory: Path, bucket: Path, *, shared: bool = False, disks: int = 3, local_pools: tuple[str, ...] = ()
+    directory: Path,
+    bucket: Path,
+    *,
+    shared: bool = False,
+    disks: int = 3,
+    local_pools: tuple[str, ...] = (),
+    recover: bool = False,
 ) -> Iterator[LocalInstallation]:
     """Provide an installation, then delete it with its disks and check that no process lacked a permission."""
     with ExitStack() as stack:
-        yield LocalInstallation(directory, bucket, stack, shared=shared, disks=disks, local_pools=local_pools)
+        yield LocalInstallation(
+            directory, bucket, stack, shared=shared, disks=disks, local_pools=local_pools, recover=recover
+        )
     lines = [line for log in directory.glob("*.out") for line in log.read_text().splitlines()]
     assert not [line for line in lines if "is forbidden: User" in line or "unknown field" in line][:5]

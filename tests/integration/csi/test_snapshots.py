@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,18 +16,16 @@ import yaml
 
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_kubectl import restore, trash
-from curve_kubectl.client import Kubectl
+from curve_kubectl import restore
 from curve_operator.controllers.snapshot_schedule import kube_objects, reconcile, sweeps
 from curve_operator.kube.connection import connect
-from curve_storage.errors import AlreadyExists, CurveError, Unavailable
+from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB
 from testkit.docs.documents import ROOT, blocks
 from testkit.installation.install import NAMESPACE
 from testkit.installation.workload import claim, late_binding_class, volume_snapshot
 from tests.integration.csi.installation import BLOCK, LocalInstallation, installed
-from tests.support.control_plane import program
 from tests.support.ports import free_ports
 
 pytestmark = [
@@ -92,46 +88,6 @@ def test_snapshots_clones_and_their_sources_can_be_deleted_in_any_order(site: Lo
     assert site.get("pv", site.volume_of("larger"))["spec"]["capacity"] == {"storage": "2Gi"}
     site.kubectl("delete", "volumesnapshot", "before-upgrade")
     assert [site.read(name) for name in ("larger", "data-test")] == ["first", "second"]
-
-
-def test_deleted_claim_returns_from_the_trash_and_can_be_deleted_again(
-    site: LocalInstallation, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", str(program("kubectl").parent), prepend=":")
-    user = Kubectl([f"--kubeconfig={site.plane.kubeconfig}"], "default")
-    site.plane.apply(late_binding_class("with-trash", {"onDelete": "trash"}, volumeBindingMode="Immediate"))
-    site.plane.apply(claim("db", storage_class="with-trash"))
-    site.write("db", "first")
-    volume = site.volume_of("db")
-    before = site.get("pvc", "db")["spec"]
-
-    def curve(*arguments: str) -> Any:
-        command = [sys.executable, "-m", "curve_storage.cli.main", *arguments, "--output=json"]
-        return json.loads(subprocess.check_output([*command, f"--config={site.layout.client_file}"]))
-
-    def interrupted(*arguments: str) -> Any:
-        if "recover" in arguments:
-            raise Unavailable("the connection was lost")
-        return curve(*arguments)
-
-    def delete() -> None:
-        site.kubectl("delete", "pvc", "db")
-        site.until("the PersistentVolume is deleted", lambda: volume not in site.kubectl("get", "pv"))
-
-    delete()
-    drivers = {"block.csi.curve.io": False}
-    assert not trash.list_deleted(curve, "other")
-    with pytest.raises(Unavailable, match="repeat the command"):
-        trash.restore(user, interrupted, drivers, "pvc/db")
-    trash.restore(user, curve, drivers, "pvc/db")
-    assert (site.volume_of("db"), site.read("db"), site.get("pvc", "db")["spec"]) == (volume, "first", before)
-
-    delete()
-    site.plane.apply(claim("db"))
-    with pytest.raises(AlreadyExists, match="--to"):
-        trash.restore(user, curve, drivers, "pvc/db")
-    trash.restore(user, curve, drivers, f"pv/{volume}", "rescued")
-    assert site.read("rescued") == "first"
 
 
 def test_parallel_snapshots_and_clones_of_one_claim_succeed(site: LocalInstallation) -> None:

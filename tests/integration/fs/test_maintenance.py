@@ -104,7 +104,8 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
 
     files.on_cluster(lambda cluster: quotas.delete(cluster, name, "pvc-0a1b2c"))
     assert re.search(
-        r"quota-directory .* /pvc-0a1b2c", follow(files, name, "recover-deleted-data", "Recover a shared PVC")
+        r"quota-directory .* /pvc-0a1b2c",
+        follow(files, name, "recover-deleted-data", "Recover a quota directory without a PVC"),
     )
     restored = mounted.other / "rescued" / "reports"
     assert describe(restored) == before

@@ -36,7 +36,7 @@ from curve_operator import names
 from curve_operator.api import crd, kinds
 from curve_storage.diagnosis.model import ClusterState, Disk, Reason, Status, Volume
 from curve_storage.errors import NotFound
-from curve_storage.telemetry.claims import MANIFEST_LABEL, PERSISTENT_VOLUME_LABEL, SPEC_LABEL
+from curve_storage.telemetry.claims import MANIFEST_LABEL, NAMESPACE_UID_LABEL, PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from tests.integration.operator.test_kubectl_plugin import DRIVER, READY, STORAGE, SYSTEM, claim, item, run
 from tests.support.chart_objects import rendered
 from tests.support.control_plane import ControlPlane, program
@@ -64,14 +64,12 @@ COMMANDS = {
     "bench": ["-n shop --class=curve --timeout=30"],
     "support-bundle": ["bundle.tar.gz"],
     "dashboard": [""],
-    "restore": ["-n lost --timeout=0"],
+    "restore": ["-n lost --timeout=0", "-n shop --timeout=0", "-n shop --list"],
     "migrate": [f"pvc/{name} -n shop --to-class=curve --timeout=0" for name in ("text", "interrupted")],
     "replication status": [""],
     "replication drill": ["dr --to=drill --timeout=30"],
     "replication promote": ["dr --timeout=30"],
     "replication demote": ["dr --timeout=30"],
-    "trash list": ["-n shop"],
-    "trash restore": ["pvc/deleted -n shop"],
     "key generate": ["keys.json"],
     "key rotate": ["rotated.json"],
     "key merge": ["merged.json --add=keys.json"],
@@ -81,7 +79,7 @@ COMMANDS = {
 OTHER_LINES = ["volume list", "--on-node=text volume list", "doctor --from=bundle.tar.gz"]
 WITH_DATA = ["doctor --from=bundle.tar.gz", "replication status"]
 """Command lines that also run with JSON and YAML output."""
-SHOWING_TEXT = ("status", "preflight", "doctor", "explain pvc/text", "restore", "replication", "trash list", "volume")
+SHOWING_TEXT = ("status", "preflight", "doctor", "explain pvc/text", "restore", "replication", "volume")
 """Commands that must print hostile text, which shows that it has reached them."""
 
 RUN_ALL = """
@@ -111,6 +109,8 @@ case "$*" in
   *"backup list"*) exec /bin/cat {answers}/backups ;;
   *"volume list --deleted"*) exec /bin/cat {answers}/trash ;;
   *"volume recover"*) echo null ;;
+  *"curve status --output"*) exec /bin/cat {answers}/status ;;
+  *"fs list"*) exec /bin/cat {answers}/filesystems ;;
   *inspect_node*) exec /bin/cat {answers}/node ;;
   *benchmark*) exec /bin/cat {answers}/jobs ;;
   *"-- date"*) echo 0 ;;
@@ -271,12 +271,18 @@ def write_answers(directory: Path) -> None:
         spec = bound_volume("deleted", value)["spec"] | {"storageClassName": value, "mountOptions": [value]}
         spec["csi"]["volumeHandle"] = f"1.cluster.default.{number}"
         labels = {SPEC_LABEL: json.dumps(spec), PERSISTENT_VOLUME_LABEL: value}
-        times = {"created": "2100-01-01T00:00:00Z", "deleted": value}
-        trash.append({"id": number, "size": 1, "status": value, "labels": labels, **times})
+        row = {"id": number, "size": 1, "status": value, "labels": labels, "deleted": "2020-01-01T00:00:00Z"}
+        # The second one is valid enough to be restored.
+        spec |= {"storageClassName": "curve", "claimRef": {"namespace": "shop", "name": f"deleted{number}"}}
+        texts = dict.fromkeys((MANIFEST_LABEL, NAMESPACE_UID_LABEL), value)
+        usable = texts | {SPEC_LABEL: json.dumps(spec), PERSISTENT_VOLUME_LABEL: f"deleted{number}"}
+        trash += [row, row | {"labels": usable}]
     node = {key: TEXT for key in ("kernel", "fuse_error", "loop_error", "kubelet_directory", "write_error")}
     node |= {"is_shared": True, "is_selinux_enforcing": False, "free_bytes": 1, "total_bytes": 1}
     job = {key: 1 for key in ("depth", "iops", "bytes_per_second", "median_seconds", "p99_seconds")} | {"job": TEXT}
     answers = {"state": msgspec.to_builtins(state), "backups": backups, "trash": trash, "node": node, "jobs": [job]}
+    answers["status"] = {"cluster_id": "cluster", "backups": {"store": TEXT}}
+    answers["filesystems"] = [{"name": value, "status": "ready"} for value in values]
     for name, answer in answers.items():
         (directory / name).write_text(json.dumps(answer))
     # A command's output has several lines, so a line break in it is passed on.

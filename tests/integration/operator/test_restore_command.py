@@ -13,7 +13,7 @@ from testkit.installation.workload import claim
 from tests.support.chart_objects import rendered
 from tests.support.control_plane import ControlPlane, program
 from tests.support.json_kubectl import JsonKubectl
-from tests.unit.operator.test_restore_claims import backup
+from tests.unit.operator.test_restore_claims import answering, backup
 
 pytestmark = [pytest.mark.etcd, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -28,8 +28,8 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
 
         def run(*names: str, dry_run: bool = False) -> dict[str, str]:
             request = restore.Request("shop", to="copy", names=names, classes={"fast": "late"})
-            done = restore.run(user, lambda *_: rows, {"block": False}, request, 0, dry_run=dry_run)
-            return {each.backup.name: each.result for each in done}
+            done = restore.run(user, answering(rows), {"block": False}, request, 0, dry_run=dry_run)
+            return {each.source.name: each.result for each in done}
 
         late = {"provisioner": "block", "volumeBindingMode": "WaitForFirstConsumer"}
         node = {"metadata": {"name": "one", "labels": {"topology.block/reachable": "true"}}}

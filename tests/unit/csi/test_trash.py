@@ -1,8 +1,9 @@
-"""Test the restore of a deleted block PVC, from the CSI controller's record to the plugin's manifests."""
+"""Test the restore of a deleted PVC, from the CSI controller's record to the plugin's manifests."""
 
 from __future__ import annotations
 
 import json
+from datetime import UTC, datetime
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -10,13 +11,13 @@ import pytest
 
 from curve_csi.block.controller import ControllerService
 from curve_csi.proto import csi_pb2 as csi
-from curve_kube.claim_record import RECORD_ANNOTATION
-from curve_kube.objects.core import Namespace
+from curve_kube.claim_record import NAMESPACE_UID_ANNOTATION, RECORD_ANNOTATION, REPLACED_ANNOTATION
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
-from curve_kubectl import trash
+from curve_kubectl import restore_sources, restore_steps
+from curve_kubectl.restore_sources import Source
 from curve_storage.cli.output import message_to_dict
-from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound, Unavailable
+from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry.claims import PERSISTENT_VOLUME_LABEL, SPEC_LABEL
 from curve_storage.units import GiB
@@ -31,17 +32,25 @@ SPEC = {
     "storageClassName": "fast",
     "volumeMode": "Filesystem",
 }
+REFERENCE = {"namespace": "shop", "name": "data"}
 
 
 async def delete(read: AsyncMock) -> tuple[mds.Volume, AsyncMock]:
     """Delete a volume of 2 GiB through the controller, and return it as it is in the trash, with the backend."""
-    volume = mds.Volume(id=17, size=2 * GiB, labels={PERSISTENT_VOLUME_LABEL: "pv1"})
+    volume = mds.Volume(id=17, size=2 * GiB, labels={PERSISTENT_VOLUME_LABEL: "pv1"}, deleted_ms=1_700_000_000_000)
     backend = AsyncMock()
-    volume.created_ms = 1_800_000_000_000
     backend.get.return_value = volume
     backend.client.namespace.UpdateVolume.side_effect = lambda request, timeout: volume.labels.update(request.labels)
     await ControllerService(backend, Mock(), read).DeleteVolume(csi.DeleteVolumeRequest(volume_id=HANDLE), None)
     return volume, backend
+
+
+async def list_deleted(forged: dict[str, Any] | None = None, **fields: Any) -> tuple[list[Source], list[str]]:
+    """Return what the plugin finds in the trash after a PersistentVolume with these fields has been deleted."""
+    volume, _ = await delete(AsyncMock(return_value={"spec": SPEC, **fields}))
+    if forged:
+        volume.labels[SPEC_LABEL] = json.dumps(SPEC | forged)
+    return restore_sources.parse_trash([message_to_dict(volume)], "", DRIVERS, "shop")
 
 
 class Cluster:
@@ -49,58 +58,74 @@ class Cluster:
 
     namespace = "shop"
 
-    def __init__(self, volume: mds.Volume, **objects: Any) -> None:
-        self.volume = volume
+    def __init__(self, **objects: Any) -> None:
         self.objects = objects
         self.changes: list[Any] = []
 
     def get(self, kind: Any, name: str) -> Any:
-        key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", Namespace: "namespace", StorageClass: "sc"}[kind]
+        key = {PersistentVolumeClaim: "pvc", PersistentVolume: "pv", StorageClass: "sc"}[kind]
         return from_manifest(kind, self.objects[key]) if key in self.objects else None
 
-    def get_manifest(self, kind: Any, name: str) -> None:
-        return None
-
-    def create(self, manifest: Any, manager: str = "") -> None:
+    def create(self, manifest: Any) -> None:
         self.changes.append(manifest)
 
-    def __call__(self, *arguments: str) -> Any:
-        return [message_to_dict(self.volume)] if "list" in arguments else self.changes.append(arguments)
+    def __call__(self, *arguments: str) -> None:
+        self.changes.append(arguments)
 
 
-async def test_claim_returns_with_its_class_and_its_present_size() -> None:
-    cluster: Any = Cluster((await delete(AsyncMock(return_value={"spec": SPEC})))[0])
-    assert trash.restore(cluster, cluster, DRIVERS, "pvc/data") == "data"
-    claim, volume, command = cluster.changes
-    reference = {"namespace": "shop", "name": "data"}
-    assert volume["spec"] == SPEC | {"claimRef": reference, "capacity": {"storage": "2Gi"}}
-    assert claim["metadata"] == reference and command == ("volume", "recover", "17")
+def build_claim(source: Source) -> dict[str, Any]:
+    return restore_sources.build_claim(source, source.claim, "shop", "")
+
+
+async def test_claim_without_a_record_returns_with_its_class_and_its_present_size() -> None:
+    (source,), _ = await list_deleted()
+    cluster: Any = Cluster()
+    restore_steps.take_back_volume(cluster, cluster, source)
+    volume, command = cluster.changes
+    assert volume["spec"] == SPEC | {"claimRef": REFERENCE, "capacity": {"storage": "2Gi"}}
+    claim = build_claim(source)
+    assert claim["metadata"] == REFERENCE and command == ("volume", "recover", "17")
     assert (claim["spec"]["storageClassName"], claim["spec"]["volumeName"]) == ("fast", "pv1")
+    assert claim["spec"]["resources"] == {"requests": {"storage": "2Gi"}}
 
 
-async def test_claim_returns_with_its_labels_and_its_requested_size() -> None:
-    spec = {"accessModes": ["ReadWriteOnce"], "volumeMode": "Block", "resources": {"requests": {"storage": "500Mi"}}}
-    metadata = {"namespace": "shop", "name": "data", "labels": {"app": "shop"}}
-    annotations = {RECORD_ANNOTATION: json.dumps({"metadata": metadata, "spec": spec})}
-    read = AsyncMock(return_value={"metadata": {"annotations": annotations}, "spec": SPEC})
-    cluster: Any = Cluster((await delete(read))[0])
-    trash.restore(cluster, cluster, DRIVERS, "pvc/data")
-    assert (cluster.changes[0]["metadata"], cluster.changes[0]["spec"]["resources"]) == (metadata, spec["resources"])
+@pytest.mark.parametrize(("requested", "restored"), [("500Mi", "500Mi"), ("3Gi", "2Gi")])
+async def test_claim_returns_with_its_labels_and_a_size_that_can_bind(requested: str, restored: str) -> None:
+    spec = {"accessModes": ["ReadWriteOnce"], "volumeMode": "Block", "resources": {"requests": {"storage": requested}}}
+    metadata = REFERENCE | {"labels": {"app": "shop"}}
+    annotations = {RECORD_ANNOTATION: json.dumps({"metadata": metadata, "spec": spec}), NAMESPACE_UID_ANNOTATION: "uid"}
+    (source,), _ = await list_deleted(metadata={"annotations": annotations})
+    claim = build_claim(source)
+    assert (claim["metadata"], claim["spec"]["resources"]["requests"]["storage"]) == (metadata, restored)
+    assert source.namespace_uid == "uid"
+
+
+async def test_retained_volume_that_is_deleted_later_is_as_old_as_its_release_and_stays_set_aside() -> None:
+    status = {"phase": "Released", "lastPhaseTransitionTime": "2020-01-01T00:00:00Z"}
+    (source,), _ = await list_deleted(status=status, metadata={"annotations": {REPLACED_ANNOTATION: "Delete"}})
+    assert (source.taken, source.is_replaced) == (datetime(2020, 1, 1, tzinfo=UTC), True)
 
 
 @pytest.mark.parametrize(
-    ("spec", "objects", "error"),
+    "changes", [{"claimRef": {"namespace": "other", "name": "data"}}, {"csi": {"volumeHandle": "of another volume"}}]
+)
+async def test_volume_of_another_namespace_or_persistent_volume_is_not_listed(changes: dict[str, Any]) -> None:
+    assert await list_deleted(spec=SPEC | changes) == ([], [])
+
+
+@pytest.mark.parametrize(
+    "volume",
     [
-        (SPEC | {"claimRef": {"namespace": "other", "name": "data"}}, {}, NotFound),
-        (SPEC | {"csi": {"volumeHandle": "of another volume"}}, {}, NotFound),
-        (SPEC, {"pvc": {"spec": {"volumeName": "pv2"}}}, AlreadyExists),
-        (SPEC, {"pv": {"metadata": {}, "spec": SPEC, "status": {"phase": "Released"}}}, Unavailable),
+        {"spec": SPEC, "status": {"phase": "Released"}},
+        {"spec": SPEC, "status": {"phase": "Bound"}},
+        {"spec": SPEC | {"csi": {"driver": "block", "volumeHandle": "another"}}},
     ],
 )
-async def test_refused_restore_changes_nothing(spec: Any, objects: Any, error: type[Exception]) -> None:
-    cluster: Any = Cluster((await delete(AsyncMock(return_value={"spec": spec})))[0], **objects)
-    with pytest.raises(error):
-        trash.restore(cluster, cluster, DRIVERS, "pvc/data")
+async def test_refused_restore_changes_nothing(volume: dict[str, Any]) -> None:
+    (source,), _ = await list_deleted()
+    cluster: Any = Cluster(pv=volume)
+    with pytest.raises(FailedPrecondition):
+        restore_steps.take_back_volume(cluster, cluster, source)
     assert not cluster.changes
 
 
@@ -108,22 +133,6 @@ async def test_deletion_waits_for_an_api_server_that_is_down_but_needs_no_persis
     with pytest.raises(Unavailable):
         await delete(AsyncMock(side_effect=Unavailable("down")))
     (await delete(AsyncMock(return_value=None)))[1].delete.assert_awaited_once()
-
-
-async def test_claim_of_an_earlier_namespace_must_be_named_by_its_persistent_volume() -> None:
-    volume = (await delete(AsyncMock(return_value={"spec": SPEC})))[0]
-    same: Any = Cluster(volume, namespace={"metadata": {"creationTimestamp": "2027-01-15T08:00:00Z"}})
-    later: Any = Cluster(volume, namespace={"metadata": {"creationTimestamp": "2027-01-15T08:00:01Z"}})
-    with pytest.raises(FailedPrecondition, match="restore pv/pv1"):
-        trash.restore(later, later, DRIVERS, "pvc/data")
-    assert not later.changes
-    assert trash.restore(later, later, DRIVERS, "pv/pv1") == trash.restore(same, same, DRIVERS, "pvc/data") == "data"
-
-
-async def with_forged_record(changes: dict[str, Any], **objects: Any) -> Any:
-    volume, _ = await delete(AsyncMock(return_value={"spec": SPEC}))
-    volume.labels[SPEC_LABEL] = json.dumps(SPEC | changes)
-    return Cluster(volume, **objects)
 
 
 @pytest.mark.parametrize(
@@ -137,10 +146,20 @@ async def with_forged_record(changes: dict[str, Any], **objects: Any) -> Any:
     ],
 )
 async def test_record_of_other_storage_is_refused(changes: dict[str, Any]) -> None:
-    cluster = await with_forged_record(changes)
-    with pytest.raises(FailedPrecondition, match="its record"):
-        trash.restore(cluster, cluster, DRIVERS, "pvc/data")
-    assert not cluster.changes
+    found, (warning,) = await list_deleted(changes)
+    assert not found and "its record" in warning
+
+
+@pytest.mark.parametrize(
+    ("handle", "is_valid"),
+    [("1.c/shared/pvc-1", True), ("1.c/shared/pvc-2", False), ("1.c/other/pvc-1", False), ("/shared", False)],
+)
+def test_record_of_a_shared_volume_must_name_its_own_directory(handle: str, is_valid: bool) -> None:
+    spec = SPEC | {"csi": {"driver": "fs", "volumeHandle": handle}}
+    labels = {SPEC_LABEL: json.dumps(spec), PERSISTENT_VOLUME_LABEL: "pvc-1"}
+    row = {"id": 7, "deleted": "2020-01-01T00:00:00Z", "size": 1, "quota": GiB, "path": "/pvc-1", "labels": labels}
+    found, warnings = restore_sources.parse_trash([row], "shared", DRIVERS, "")
+    assert ([each.size for each in found], bool(warnings)) == ([GiB] if is_valid else [], not is_valid)
 
 
 async def test_only_known_fields_and_the_mount_options_of_the_class_are_restored() -> None:
@@ -150,9 +169,9 @@ async def test_only_known_fields_and_the_mount_options_of_the_class_are_restored
         "claimRef": {"namespace": "shop", "name": "data", "ownerReferences": [{"name": "other"}]},
         "mountOptions": ["noatime", "logdev=/dev/sda"],
     }
-    cluster = await with_forged_record(changes, sc={"mountOptions": ["noatime"]})
-    trash.restore(cluster, cluster, DRIVERS, "pvc/data")
-    claim, volume, _ = cluster.changes
-    assert claim["metadata"] == {"namespace": "shop", "name": "data"}
-    restored = {"claimRef": claim["metadata"], "capacity": {"storage": "2Gi"}, "mountOptions": ["noatime"]}
-    assert volume["spec"] == SPEC | restored
+    (source,), _ = await list_deleted(changes)
+    cluster: Any = Cluster(sc={"mountOptions": ["noatime"]})
+    restore_steps.take_back_volume(cluster, cluster, source)
+    assert build_claim(source)["metadata"] == REFERENCE
+    restored = {"claimRef": REFERENCE, "capacity": {"storage": "2Gi"}, "mountOptions": ["noatime"]}
+    assert cluster.changes[0]["spec"] == SPEC | restored

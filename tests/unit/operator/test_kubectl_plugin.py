@@ -77,7 +77,7 @@ def test_plugin_imports_nothing_that_needs_linux() -> None:
     [
         ("-n a --context b doctor --nodes", None),
         ("explain pvc/x -n shop --curve-namespace a --context b", None),
-        ("trash restore pvc/x -n shop --curve-namespace a --context b", None),
+        ("restore x -n shop --curve-namespace a --context b", None),
         ("restore -n shop --to copy --curve-namespace a --context b", None),
         ("volume release /v --node n1 -n a --context=b", "volume release /v --node n1"),
         ("key list -n a --context b", "key list"),

@@ -1,4 +1,4 @@
-"""Test which backups `kubectl curve restore` chooses, and what it builds from them."""
+"""Test which sources `kubectl curve restore` chooses, and what it builds from them."""
 
 from __future__ import annotations
 
@@ -10,13 +10,18 @@ from typing import Any
 import pytest
 
 from curve_csi.snapshots import claims, handles
+from curve_kube.claim_record import NAMESPACE_UID_ANNOTATION, REPLACED_ANNOTATION
+from curve_kube.objects.core import Namespace
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
-from curve_kube.objects.storage import PersistentVolumeClaim, StorageClass
-from curve_kubectl import claim_backups, restore
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
+from curve_kubectl import restore, restore_search, restore_sources
+from curve_kubectl.restore_search import Findings
+from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind
 from curve_storage.cli.output import message_to_dict
-from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.errors import InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.telemetry.claims import MANIFEST_LABEL, NAMESPACE_UID_LABEL
 from curve_storage.units import GiB, MiB
@@ -41,13 +46,35 @@ def backup(claim: str, second: int, *, uid: str = "uid", **fields: Any) -> dict[
     return message_to_dict(pb.Backup(labels=labels, **fields))
 
 
+def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others: Any) -> Any:
+    """Return a `curve` function for a cluster with these backups and an empty trash."""
+    replies = {"status": {"cluster_id": "c", "backups": {"store": store}}, "backup": rows, "volume": [], "fs": []}
+    return lambda *words: [] if "trash" in words else (replies | others)[words[0]]
+
+
+def kubernetes(*objects: Any) -> Any:
+    """Return a `Kubectl` that can only read these objects."""
+
+    def list_kind(kind: Any, namespace: str = "") -> list[Any]:
+        return [each for each in objects if isinstance(each, kind)]
+
+    kubectl = SimpleNamespace(namespace="curve", list=list_kind, list_optional=list_kind, get=lambda *_: None)
+    kubectl.in_namespace = lambda _: kubectl
+    return kubectl
+
+
+def found(rows: list[dict[str, Any]]) -> Findings:
+    return restore_search.search(kubernetes(), answering(rows), {}, "", {Kind.BACKUP})
+
+
 def chosen(rows: list[dict[str, Any]], namespace: str = "a", **request: Any) -> list[str]:
-    return [each.backup.id for each in restore.select(lambda *_: rows, restore.Request(namespace, **request))]
+    return [each.source.id for each in restore.select(found(rows), restore.Request(namespace, **request))]
 
 
 def built(row: dict[str, Any]) -> list[dict[str, Any]]:
-    (parsed,), _ = claim_backups.parse([row], datetime.now(UTC))
-    return claim_backups.build_manifests(parsed, "copy", "class", "driver")
+    (source,) = found([row]).sources
+    claim = restore_sources.build_claim(source, source.claim, "copy", "class")
+    return [*restore_sources.build_helpers(source, "copy", "driver"), claim]
 
 
 def at(second: int) -> datetime:
@@ -60,9 +87,9 @@ def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup(m
     pending = built(rows[0])[-1] | {"status": {"phase": "Pending"}}
     monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": from_manifest(PersistentVolumeClaim, pending)})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
-    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast], get=lambda *_: None)
-    (found,) = restore.run(kubectl, lambda *_: rows, {"block": False}, request, 0, dry_run=True)
-    assert (found.result, found.backup.id) == ("pending", "a-db1")
+    kubectl = kubernetes(fast)
+    (only,) = restore.run(kubectl, answering(rows), {"block": False}, request, 0, dry_run=True)
+    assert (only.result, only.source.id) == ("pending", "a-db1")
 
 
 def test_each_claim_is_restored_from_its_latest_complete_backup(capsys: pytest.CaptureFixture[str]) -> None:
@@ -71,7 +98,7 @@ def test_each_claim_is_restored_from_its_latest_complete_backup(capsys: pytest.C
     assert (chosen(rows), chosen(rows, ""), chosen(rows, at=at(1))) == (["a-db3"], ["a-db3", "b-db2"], ["a-db1"])
     assert not capsys.readouterr().err
     for request in ({"namespace": "c"}, {"names": ["db", "log"]}, {"at": at(0)}):
-        with pytest.raises(NotFound, match="no complete backup"):
+        with pytest.raises(NotFound, match="or complete backup"):
             chosen(rows, **request)
 
 
@@ -111,8 +138,8 @@ def test_backup_of_an_earlier_namespace_is_never_chosen_silently(
     uids: list[str], live: str, names: list[str], result: str, is_warned: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = [backup("a/db", second, uid=uid) for second, uid in enumerate(uids, 1)]
-    (found,) = restore.select(lambda *_: rows, restore.Request("a", names=names, at=at(1)), lambda _: live)
-    assert found.result == result
+    (only,) = restore.select(found(rows), restore.Request("a", names=names, at=at(1)), lambda _: live)
+    assert only.result == result
     assert ("another tenant's data" in capsys.readouterr().err) == is_warned
 
 
@@ -191,9 +218,9 @@ def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch
     claim = from_manifest(PersistentVolumeClaim, built(rows[0])[-1] | {"status": {"phase": phase}})
     monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": claim})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
-    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast], get=lambda *_: None)
+    kubectl = kubernetes(fast)
     for time, is_mixed in ((None, True), (at(1), False)):
-        restore.run(kubectl, lambda *_: rows, {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
+        restore.run(kubectl, answering(rows), {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
         assert ("--at 1970-01-01T00:00:01Z" in capsys.readouterr().err) == is_mixed
 
 
@@ -205,14 +232,127 @@ def test_encrypted_claim_is_restored_into_a_plain_class_only_on_request(
     parameters: dict[str, str], is_plain: bool, monkeypatch: Any, capsys: Any
 ) -> None:
     shared = "filesystem" in parameters
-    replies = {
-        "backup": [backup("a/db", 1, source_encrypted=True, filesystem="old" if shared else "")],
-        "fs": [{"name": "open", "encrypted": False}, {"name": "secret", "encrypted": True}],
-    }
+    rows = [backup("a/db", 1, source_encrypted=True, filesystem="old" if shared else "")]
+    filesystems = [{"name": name, "status": "ready", "encrypted": name == "secret"} for name in ("open", "secret")]
     monkeypatch.setattr(restore, "_list_claims", lambda _: {})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="curve", parameters=parameters)
-    kubectl: Any = SimpleNamespace(in_namespace=str, list=lambda _: [fast], get=lambda *_: None)
+    kubectl = kubernetes(fast)
     for classes, result in (({}, "failed" if is_plain else "planned"), ({"fast": "fast"}, "planned")):
         request = restore.Request("a", classes=classes)
-        (found,) = restore.run(kubectl, lambda kind, *_: replies[kind], {"curve": shared}, request, 0, dry_run=True)
-        assert (found.result, "was encrypted" in capsys.readouterr().err) == (result, is_plain)
+        (only,) = restore.run(kubectl, answering(rows, fs=filesystems), {"curve": shared}, request, 0, dry_run=True)
+        assert (only.result, "was encrypted" in capsys.readouterr().err) == (result, is_plain)
+
+
+FAST = StorageClass(ObjectMeta(name="fast"), provisioner="block")
+
+
+def volume(name: str, second: int, phase: str = "Released", *, policy: str = "Retain", **fields: Any) -> Any:
+    """Return a PersistentVolume of the PVC a/db, which has been in its phase since that second."""
+    spec = {
+        "csi": {"driver": "block", "volumeHandle": fields.get("handle", f"1.c.default.{second}")},
+        "claimRef": {"namespace": "a", "name": "db", "uid": fields.get("uid", "gone")},
+        "accessModes": ["ReadWriteOnce"],
+        "volumeMode": "Block",
+        "storageClassName": "fast",
+        "capacity": {"storage": "1Gi"},
+        "persistentVolumeReclaimPolicy": policy,
+    }
+    metadata = {"name": name, "annotations": {NAMESPACE_UID_ANNOTATION: "uid", **fields.get("annotations", {})}}
+    status = {"phase": phase, "lastPhaseTransitionTime": at(second).isoformat()}
+    return from_manifest(PersistentVolume, {"metadata": metadata, "spec": spec, "status": status})
+
+
+def bound_claim(volume_name: str) -> PersistentVolumeClaim:
+    spec = {"volumeName": volume_name, "volumeMode": "Block", "storageClassName": "fast"}
+    manifest = {"metadata": {"name": "db", "namespace": "a", "uid": "live"}, "spec": spec, "status": {"phase": "Bound"}}
+    return from_manifest(PersistentVolumeClaim, manifest)
+
+
+def snapshot(second: int, *, owner: str = "own") -> list[Any]:
+    """Return a VolumeSnapshot of the PVC a/db, and a content that belongs to the one with the UID `owner`."""
+    taken = {
+        "metadata": {"name": "daily", "namespace": "a", "uid": "own"},
+        "spec": {"source": {"persistentVolumeClaimName": "db"}},
+    }
+    status = {"snapshotHandle": "1.c.default.9.1", "creationTime": second * 10**9, "readyToUse": True}
+    spec = {"driver": "block", "volumeSnapshotRef": {"uid": owner}, "sourceVolumeMode": "Block"}
+    return [
+        from_manifest(VolumeSnapshot, taken | {"status": {"boundVolumeSnapshotContentName": "content"}}),
+        from_manifest(VolumeSnapshotContent, {"metadata": {"name": "content"}, "spec": spec, "status": status}),
+    ]
+
+
+def plan(*objects: Any, curve: Any = None, **request: Any) -> restore.Restore:
+    """Return the plan for the PVC a/db, which has a backup of second 5."""
+    kubectl = kubernetes(FAST, *objects)
+    kubectl.get = lambda *_: Namespace(ObjectMeta(uid="uid"))
+    curve = curve or answering([backup("a/db", 5)])
+    (only,) = restore.run(kubectl, curve, {"block": False}, restore.Request("a", **request), 0, dry_run=True)
+    return only
+
+
+SET_ASIDE = volume("old", 9, annotations={REPLACED_ANNOTATION: "Delete"})
+TAKEN_BACK = {ORIGIN_ANNOTATION: "trash 1970-01-01T00:00:09Z"}
+
+
+@pytest.mark.parametrize(
+    ("objects", "arguments", "source", "result"),
+    [
+        ([volume("old", 9), *snapshot(7)], {}, "retained/old", "planned"),
+        ([volume("old", 5)], {}, "retained/old", "planned"),
+        ([volume("old", 3), *snapshot(7)], {}, "snapshot/daily", "planned"),
+        ([volume("old", 9), *snapshot(7)], {"sources": ["backup"]}, "backup/a-db5", "planned"),
+        ([volume("old", 9), *snapshot(7)], {"at": at(8)}, "snapshot/daily", "planned"),
+        (snapshot(7, owner="another tenant"), {}, "backup/a-db5", "planned"),
+        # A test in another namespace leaves the volume where it is.
+        ([volume("old", 9)], {"to": "copy"}, "backup/a-db5", "planned"),
+        ([volume("old", 9, handle="1.lost.default.1")], {}, "backup/a-db5", "planned"),
+        ([SET_ASIDE], {}, "backup/a-db5", "planned"),
+        ([SET_ASIDE], {"sources": ["retained/old"]}, "retained/old", "planned"),
+        # A volume that is on its way to the trash is not passed over.
+        ([volume("old", 9, policy="Delete")], {}, "retained/old", "planned"),
+        ([volume("other", 9, "Available", uid="")], {}, "backup/a-db5", "failed"),
+        ([volume("old", 1, "Available", uid="", annotations=TAKEN_BACK)], {}, "trash/old", "planned"),
+        ([bound_claim("empty"), volume("old", 9)], {}, "retained/old", "exists"),
+        ([bound_claim("empty"), volume("old", 9)], {"replace": True}, "retained/old", "planned"),
+        # A repeated command does not replace what it has restored with an older source.
+        (
+            [bound_claim("old"), volume("old", 1, "Bound", uid="live", annotations=TAKEN_BACK)],
+            {"replace": True},
+            "trash/old",
+            "restored",
+        ),
+    ],
+)
+def test_newest_usable_source_is_chosen(
+    objects: list[Any], arguments: dict[str, Any], source: str, result: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore_search, "RELEASE_SECONDS", 0)
+    planned = plan(*objects, **arguments)
+    assert (planned.source.reference, planned.result) == (source, result)
+
+
+def test_volume_that_was_set_aside_is_not_passed_over_silently(capsys: pytest.CaptureFixture[str]) -> None:
+    plan(SET_ASIDE)
+    assert "--from retained/old" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("volume_name", "names", "count"), [("db", [], 0), ("db", ["db"], 1), ("empty", [], 1)])
+def test_existing_claim_is_a_failure_unless_it_has_lost_nothing(volume_name: str, names: list[str], count: int) -> None:
+    planned = plan(bound_claim(volume_name), names=names)
+    assert restore.count_unfinished([planned], restore.Request("a", names=names), dry_run=False) == count
+
+
+def test_bucket_that_cannot_be_read_is_not_taken_for_an_empty_one() -> None:
+    def without_bucket(store: str | None) -> Any:
+        def curve(*words: str) -> Any:
+            if words[0] == "backup":
+                raise Unavailable("the bucket is down")
+            return answering([], store)(*words)
+
+        return curve
+
+    with pytest.raises(Unavailable, match=r"the bucket is down.*--from retained"):
+        plan(volume("old", 9), curve=without_bucket(None))
+    assert plan(volume("old", 9), curve=without_bucket(None), sources=["retained"]).result == "planned"
+    assert plan(volume("old", 9), curve=without_bucket("")).result == "planned"

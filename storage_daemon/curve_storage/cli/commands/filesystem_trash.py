@@ -10,12 +10,13 @@ from pathlib import PurePosixPath
 from typing import Annotated, Any
 
 import typer
+from rich.console import Console
 from rich.text import Text
 
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption
-from curve_storage.cli.output import Column, Format, format_timestamp, show_rows, size
+from curve_storage.cli.output import Column, Format, format_timestamp, show, show_rows, size
 from curve_storage.cli.progress import progress_bar
 from curve_storage.cli.terminal import say
 from curve_storage.client.cluster import Cluster
@@ -65,9 +66,28 @@ def _fields(item: trash.TrashItem) -> dict[str, Any]:
 
 @app.command("list")
 def list_(
-    name: NameArgument, path: PathArgument = "/", config: ConfigOption = None, output: OutputOption = Format.TABLE
+    name: NameArgument,
+    path: PathArgument = "/",
+    only_quota_directories: Annotated[
+        bool, typer.Option("--quota-directories", help="List only these, in JSON with their quotas and labels.")
+    ] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """List what was deleted at or below a path. A deleted PVC has the type `quota-directory`."""
+
+    async def list_quota_directories(cluster: Cluster) -> list[dict[str, Any]]:
+        async with admin_access(cluster, name) as (_, metadata):
+            return [
+                _fields(item) | {"quota": record.usage.max_bytes, "labels": record.labels}
+                for item, record in await trash.list_quota_directories(metadata)
+                if item.path.is_relative_to(_absolute(path))
+            ]
+
+    if only_quota_directories:
+        rows = run_on_cluster(config, list_quota_directories)
+        show_rows(rows, _COLUMNS, output, empty="The trash has no quota directory at this path.")
+        return
 
     async def work(cluster: Cluster) -> tuple[list[trash.TrashItem], int]:
         async with admin_access(cluster, name) as (_, metadata):
@@ -97,6 +117,7 @@ def restore(
         bool, typer.Option("--skip-existing", help="If some paths exist again, restore the other files next to them.")
     ] = False,
     config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """Undo the last deletion at or below a path, such as one `rm -r`. Existing files are never overwritten.
 
@@ -122,9 +143,13 @@ def restore(
             return report, purged
 
     report, purged = run_on_cluster(config, work)
-    say(f"restored {report.restored} entries")
-    for item in report.skipped:
-        say(f"not restored: {printable(str(item.path))} (ID {item.entry.id})")
+
+    def render(_: Console) -> None:
+        say(f"restored {report.restored} entries")
+        for item in report.skipped:
+            say(f"not restored: {printable(str(item.path))} (ID {item.entry.id})")
+
+    show({"restored": report.restored, "skipped": [_fields(each) for each in report.skipped]}, output, render)
     if purged:
         raise FailedPrecondition(
             "the restore may be incomplete: entries that were deleted at about the same time or later have been purged "

@@ -17,9 +17,10 @@ from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from curve_storage.errors import NotFound
+from curve_storage.fs.admin import quotas
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.metadata.ops.directories import decode_entry
-from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry, partition_ino_of
+from curve_storage.fs.protocol.model import ROOT_INO, QuotaDirectory, TrashEntry, partition_ino_of
 from curve_storage.fs.protocol.requests.attributes import PeekInode
 from curve_storage.fs.protocol.requests.base import MAX_PAGE_ITEMS
 from curve_storage.fs.protocol.requests.directories import GetEntries
@@ -41,12 +42,28 @@ async def list_items(metadata: MetadataClient) -> list[TrashItem]:
     return list(heapq.merge(*partitions, key=lambda item: item.entry.time))
 
 
-async def _list_partition(metadata: MetadataClient, partition_ino: int) -> list[TrashItem]:
+async def list_quota_directories(metadata: MetadataClient) -> list[tuple[TrashItem, QuotaDirectory]]:
+    """Return the deleted quota directories with their records, oldest first."""
+    found = []
+    for partition_ino in metadata.partition_inos:
+        records = {each.ino: each for each in await quotas.list_records(metadata, partition_ino) if each.in_trash}
+        for entry in await _list_entries(metadata, partition_ino) if records else ():
+            if entry.is_quota_dir and entry.ino in records:
+                found.append((TrashItem(_ROOT / os.fsdecode(entry.name), entry), records[entry.ino]))
+    return sorted(found, key=lambda each: each[0].entry.time)
+
+
+async def _list_entries(metadata: MetadataClient, partition_ino: int) -> list[TrashEntry]:
     entries: list[TrashEntry] = []
     after = 0
     while page := (await metadata.query(partition_ino, ListTrash(after))).entries:
         entries += page
         after = page[-1].id
+    return entries
+
+
+async def _list_partition(metadata: MetadataClient, partition_ino: int) -> list[TrashItem]:
+    entries = await _list_entries(metadata, partition_ino)
     directories = DirectoryPaths(metadata, entries)
     return [TrashItem(await directories.find(each.parent) / os.fsdecode(each.name), each) for each in entries]
 

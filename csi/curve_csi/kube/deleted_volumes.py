@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 
-from curve_csi.block.backend import MDS_TIMEOUT, BlockBackend
 from curve_kube import claim_record, credentials
 from curve_kube.client import KubeClient
 from curve_kube.direct import DirectConnection
@@ -13,13 +12,12 @@ from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import Manifest
 from curve_kube.objects.storage import PersistentVolume
 from curve_storage.errors import ConfigError, PermissionDenied
-from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import claims, logs
 
 PersistentVolumeReader = Callable[[str], Awaitable[Manifest | None]]
 """Returns the PersistentVolume with a name, or None. It is plain JSON, because its whole spec is recorded."""
 
-log = logs.get("curve_csi.block.trash")
+log = logs.get("curve_csi.kube.deleted_volumes")
 
 
 async def read_persistent_volume(name: str) -> Manifest | None:
@@ -37,21 +35,25 @@ async def read_persistent_volume(name: str) -> Manifest | None:
         return None
 
 
-async def record_persistent_volume(
-    backend: BlockBackend, volume: mds.Volume, csi_id: str, read: PersistentVolumeReader
-) -> None:
-    """Store the spec of a volume's PersistentVolume and the record of its PVC in its labels, if it had a PVC."""
-    name = volume.labels.get(claims.PERSISTENT_VOLUME_LABEL)
+async def labels_for_trash(labels: Mapping[str, str], csi_id: str, read: PersistentVolumeReader) -> dict[str, str]:
+    """Return the labels that record the PersistentVolume and the PVC of a volume, or none if it had no PVC.
+
+    `labels` are those that the volume has now. An empty value replaces one from an earlier time in the trash.
+    """
+    name = labels.get(claims.PERSISTENT_VOLUME_LABEL)
     found = await read(name) if name else None
     if not name or found is None:
-        return
-    persistent = from_manifest(PersistentVolume, found)
-    claim = persistent.spec.claim_ref
-    if persistent.handle != csi_id or claim is None:
-        return
-    labels = claims.labels_for(claim.namespace, claim.name, name)
+        return {}
+    volume = from_manifest(PersistentVolume, found)
+    claim = volume.spec.claim_ref
+    if volume.handle != csi_id or claim is None:
+        return {}
     spec = found["spec"] | {"claimRef": {"namespace": claim.namespace, "name": claim.name}}
-    labels[claims.SPEC_LABEL] = json.dumps(spec, separators=(",", ":"))
-    labels[claims.MANIFEST_LABEL] = persistent.metadata.annotations.get(claim_record.RECORD_ANNOTATION, "")
-    request = mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), labels=labels)
-    await backend.client.namespace.UpdateVolume(request, timeout=MDS_TIMEOUT)
+    annotations = volume.metadata.annotations
+    return claims.labels_for(claim.namespace, claim.name, name) | {
+        claims.SPEC_LABEL: json.dumps(spec, separators=(",", ":")),
+        claims.MANIFEST_LABEL: annotations.get(claim_record.RECORD_ANNOTATION, ""),
+        claims.NAMESPACE_UID_LABEL: annotations.get(claim_record.NAMESPACE_UID_ANNOTATION, ""),
+        claims.REPLACED_LABEL: "true" if claim_record.REPLACED_ANNOTATION in annotations else "",
+        claims.RELEASED_LABEL: volume.status.last_phase_transition_time if volume.status.phase == "Released" else "",
+    }

@@ -1,0 +1,189 @@
+"""Find all sources from which the PVCs of a namespace can be restored.
+
+A place that cannot be read fails the search, because it may have the newest data. `curve(...)` runs a `curve` command
+and returns its JSON output. `drivers` tells for each of Curve's CSI drivers whether it is the file system driver.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache
+
+from curve_kube.objects.core import Namespace
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
+from curve_kubectl import recorded_volume, restore_sources
+from curve_kubectl.client import Curve, Kubectl
+from curve_kubectl.migrate.state import claim_ref_of, is_being_reclaimed
+from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind, Source
+from curve_operator.names import MIGRATION_KEY
+from curve_storage.cli.terminal import say
+from curve_storage.errors import CurveError
+from curve_storage.telemetry.claims import NAMESPACE_LABEL
+from curve_storage.untrusted import operand
+
+RELEASE_SECONDS = 60.0
+"""How long to wait for the volume of a PVC that has just been deleted to reach the trash."""
+_POLL_SECONDS = 1.0
+
+
+@dataclass
+class Findings:
+    """The result of a search.
+
+    Attributes:
+        sources: Oldest first.
+        origins: The former sources that earlier commands have bound to the present PVCs.
+    """
+
+    sources: list[Source] = field(default_factory=list)
+    origins: list[Source] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def add(self, sources: list[Source], warnings: list[str]) -> None:
+        self.sources += sources
+        self.warnings += warnings
+
+
+def find_namespace_uid(kubectl: Kubectl, name: str) -> str:
+    """Return the UID that a namespace has now, or "" if it does not exist."""
+    found = kubectl.get(Namespace, name)
+    return found.uid if found else ""
+
+
+def search(
+    kubectl: Kubectl, curve: Curve, drivers: Mapping[str, bool], namespace: str, kinds: Collection[Kind]
+) -> Findings:
+    """Return at least the sources of these kinds for the PVCs of a namespace, or of all for "". Raises CurveError."""
+    found = Findings()
+    status = curve("status")
+    # The PersistentVolumes are read before the trash, so that one that moves there in between is not missed.
+    seconds = RELEASE_SECONDS if Kind.TRASH in kinds or Kind.RETAINED in kinds else 0.0
+    volumes, claim_uids = _list_volumes(kubectl, drivers, status["cluster_id"], namespace, seconds)
+    if Kind.TRASH in kinds:
+        with _explaining_failure(Kind.TRASH):
+            _add_trash(found, curve, drivers, namespace)
+    by_handle = {each.handle: each for each in found.sources}
+    for volume in volumes:
+        # An interrupted restore may have created the PersistentVolume of a volume that is still in the trash.
+        if volume.handle not in by_handle:
+            with _skipping_invalid(found, f"pv/{volume.name}"):
+                source = by_handle[volume.handle] = restore_sources.from_volume(volume, drivers[volume.driver])
+                _add_volume(found, source, volume, claim_uids)
+    # The store is "" if the cluster has no backup target, and None if that is unknown.
+    if Kind.BACKUP in kinds and status["backups"]["store"] != "":
+        only = [f"--label={NAMESPACE_LABEL}={namespace}"] if namespace else []
+        with _explaining_failure(Kind.BACKUP):
+            found.add(*restore_sources.parse_backups(curve("backup", "list", *only)))
+    if Kind.SNAPSHOT in kinds:
+        _add_snapshots(found, kubectl, drivers, status["cluster_id"], namespace, by_handle)
+    # Curve's own namespace has only the temporary PVCs of migrations.
+    wanted = [each for each in found.sources if namespace or each.is_copied or each.namespace != kubectl.namespace]
+    found.sources, warnings = restore_sources.sort(wanted, datetime.now(UTC))
+    found.warnings += warnings
+    return found
+
+
+@contextmanager
+def _explaining_failure(kind: Kind) -> Iterator[None]:
+    try:
+        yield
+    except CurveError as error:
+        others = " ".join(f"--from {each}" for each in Kind if each is not kind)
+        raise type(error)(
+            f"cannot list the sources of the kind {kind}, which may have the newest data: {error}",
+            todo=f"Remove the cause and repeat the command, or do without them: {others}",
+        ) from error
+
+
+@contextmanager
+def _skipping_invalid(found: Findings, subject: str) -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        found.warnings.append(f"{subject} is ignored, because it describes no valid PVC: {error}")
+
+
+def _list_volumes(
+    kubectl: Kubectl, drivers: Mapping[str, bool], cluster: str, namespace: str, seconds: float
+) -> tuple[list[PersistentVolume], set[str]]:
+    """Return this cluster's PersistentVolumes for a namespace and the UIDs of its PVCs, once none is being released."""
+    deadline = time.monotonic() + seconds
+    is_reported = False
+    while True:
+        # Kubernetes may have outlived an earlier installation of Curve, whose volumes are gone.
+        volumes = [
+            each
+            for each in kubectl.list(PersistentVolume)
+            if each.driver in drivers
+            and recorded_volume.cluster_of(each.handle) == cluster
+            and each.spec.claim_ref is not None
+            and namespace in ("", each.spec.claim_ref.namespace)
+        ]
+        claim_uids = {each.uid for each in kubectl.list_optional(PersistentVolumeClaim, namespace)}
+        moving = [each.name for each in volumes if _is_being_released(each, claim_uids)]
+        if not moving or time.monotonic() >= deadline:
+            return volumes, claim_uids
+        if not is_reported:
+            is_reported = True
+            say(f"waiting for Kubernetes to release pv/{moving[0]}, whose PVC has been deleted", err=True)
+        time.sleep(_POLL_SECONDS)
+
+
+def _is_being_released(volume: PersistentVolume, claim_uids: Collection[str]) -> bool:
+    """Return whether a volume has lost its PVC, but is not yet in the trash or retained."""
+    uid = claim_ref_of(volume).uid
+    if uid in claim_uids:
+        return False
+    return is_being_reclaimed(volume) or (bool(uid) and volume.status.phase == "Bound")
+
+
+def _add_volume(found: Findings, source: Source, volume: PersistentVolume, claim_uids: Collection[str]) -> None:
+    uid = claim_ref_of(volume).uid
+    is_taken_back = ORIGIN_ANNOTATION in volume.metadata.annotations
+    # `kubectl curve migrate --back-to` returns to the old volumes of a migration.
+    if MIGRATION_KEY in volume.metadata.labels:
+        return
+    if uid in claim_uids:
+        if is_taken_back:
+            found.origins.append(source)
+    # Without a UID, the volume is reserved for a PVC of that name. It counts if an interrupted restore has done that.
+    elif uid or is_taken_back:
+        found.sources.append(source)
+
+
+def _add_trash(found: Findings, curve: Curve, drivers: Mapping[str, bool], namespace: str) -> None:
+    if False in drivers.values():
+        found.add(*restore_sources.parse_trash(curve("volume", "list", "--deleted"), "", drivers, namespace))
+    for filesystem in curve("fs", "list") if True in drivers.values() else ():
+        name = filesystem["name"]
+        if filesystem["status"] == "ready" and recorded_volume.FILESYSTEM.fullmatch(name):
+            rows = curve("fs", "trash", "list", operand(name), "--quota-directories")
+            found.add(*restore_sources.parse_trash(rows, name, drivers, namespace))
+
+
+def _add_snapshots(
+    found: Findings,
+    kubectl: Kubectl,
+    drivers: Mapping[str, bool],
+    cluster: str,
+    namespace: str,
+    volumes: Mapping[str, Source],
+) -> None:
+    snapshots = kubectl.list_optional(VolumeSnapshot, namespace)
+    contents = {each.name: each for each in kubectl.list(VolumeSnapshotContent)} if snapshots else {}
+    others = [*found.sources, *volumes.values()]
+    find_uid = cache(lambda name: find_namespace_uid(kubectl, name))
+    for snapshot in snapshots:
+        content = contents.get(snapshot.status.bound_volume_snapshot_content_name)
+        if content is None or content.spec.driver not in drivers:
+            continue
+        # A snapshot with an invalid name for its PVC has never become ready.
+        with suppress(ValueError):
+            source = restore_sources.from_snapshot(snapshot, content, drivers[content.spec.driver], volumes)
+            if source and source.cluster == cluster:
+                found.sources.append(restore_sources.complete_snapshot(source, find_uid(source.namespace), others))

@@ -1,0 +1,438 @@
+"""The *sources* from which a PVC can be restored, and the choice among them. This performs no I/O.
+
+A snapshot or a backup is *copied* into a new volume. A volume in the trash, or a retained one, is the PVC's own former
+volume, and is bound to it again.
+
+An administrator's credentials create the objects, and others may be able to write to the bucket or to a volume's
+labels. No stored text is therefore copied: each object is built from a fixed set of validated fields.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from typing import Annotated, Any
+
+import msgspec
+
+from curve_kube import claim_record
+from curve_kube.claim_record import ClaimRecord, ObjectName
+from curve_kube.objects.decoding import from_manifest
+from curve_kube.objects.meta import Manifest, ObjectMeta, ObjectReference
+from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
+from curve_kube.objects.storage import ClaimSpec, PersistentVolume, PersistentVolumeClaim, VolumeSpec
+from curve_kube.quantities import parse_quantity
+from curve_kubectl import recorded_volume
+from curve_kubectl.recorded_volume import RecordedSpec, TrashEntry
+from curve_operator import names
+from curve_storage.errors import CurveError, InvalidArgument
+from curve_storage.telemetry import claims
+from curve_storage.units import MiB, format_quantity
+
+RESTORED_LABEL = "csi.curve.io/restored"
+"""The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
+ORIGIN_ANNOTATION = "csi.curve.io/restored-from"
+"""The annotation of a PersistentVolume that a restore has taken back, with the kind and the time of that source."""
+_CLOCK_TOLERANCE = timedelta(days=1)
+_BACKUP_HANDLES = ("backup.", "backup-id.")
+
+_Id = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,100}\Z")]
+_Size = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+_Time = Annotated[datetime, msgspec.Meta(tz=True)]
+
+
+class Kind(StrEnum):
+    """Where the data of a source is."""
+
+    RETAINED = "retained"
+    TRASH = "trash"
+    SNAPSHOT = "snapshot"
+    BACKUP = "backup"
+
+
+@dataclass(frozen=True)
+class Source:
+    """The data that a PVC had at the time `taken`.
+
+    Attributes:
+        id: The ID of a backup, or the name of a VolumeSnapshot or a PersistentVolume.
+        volume: The name of the PersistentVolume that had the data, or "" if that is unknown.
+        size: The size of that volume in bytes.
+        namespace_uid: The UID of the PVC's namespace, or "" if that is unknown.
+        handle: The CSI ID of the snapshot or backup, or else of the volume.
+        is_encrypted: Whether a backup is of an encrypted volume.
+        binding: The spec of the PersistentVolume, unless the source is copied.
+        recorded: The spec with which to create that PersistentVolume, if the volume is in the trash.
+        entry: Where it is in the trash.
+        is_replaced: Whether `--replace` has taken the volume from its PVC. It is then used only if the user names it.
+    """
+
+    kind: Kind
+    id: str
+    taken: datetime
+    claim: ClaimRecord
+    cluster: str
+    volume: str
+    shared: bool
+    size: int
+    namespace_uid: str
+    handle: str
+    is_encrypted: bool = False
+    binding: VolumeSpec | None = None
+    recorded: RecordedSpec | None = None
+    entry: TrashEntry | None = None
+    is_replaced: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.claim.metadata.name
+
+    @property
+    def namespace(self) -> str:
+        return self.claim.metadata.namespace
+
+    @property
+    def storage_class(self) -> str:
+        return self.claim.spec.storage_class_name
+
+    @property
+    def reference(self) -> str:
+        """The name of the source for `--from`."""
+        return f"{self.kind}/{self.id}"
+
+    @property
+    def is_copied(self) -> bool:
+        return self.binding is None
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.name} as of {format_time(self.taken)}"
+
+
+def format_time(time: datetime) -> str:
+    return f"{time:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def sort(sources: Iterable[Source], now: datetime) -> tuple[list[Source], list[str]]:
+    """Return the sources with the oldest first, and warnings on those whose times are wrong."""
+    # One that was made while a clock was ahead would otherwise count as the latest for a long time.
+    limit = now + _CLOCK_TOLERANCE
+    # Kubernetes records the release of a volume in whole seconds. It has all that was copied from it in that second.
+    ordered = sorted(
+        sources,
+        key=lambda each: (each.taken <= limit, each.taken.replace(microsecond=0), not each.is_copied, each.taken),
+    )
+    future = [each for each in ordered if each.taken > limit]
+    return ordered, [f"the {each.kind} of {each} is dated in the future, and counts as the oldest" for each in future]
+
+
+class _BackupRow(msgspec.Struct, frozen=True):
+    """The fields of a backup in the JSON output of `curve backup list`."""
+
+    id: _Id
+    cluster_id: _Id
+    created: _Time
+    volume_path: str
+    filesystem: str
+    size: _Size
+    used_bytes: _Size
+    source_encrypted: bool
+
+
+def parse_backups(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Source], list[str]]:
+    """Return the usable backups of PVCs in the output of `curve backup list`, and warnings on others."""
+    found = []
+    warnings = []
+    for row in rows:
+        # The name is stored in the backup's index, so it is missing if that cannot be read.
+        if not row["name"]:
+            warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {row['error']['what']}")
+        elif row["state"] == "done" and claims.MANIFEST_LABEL in row["labels"]:
+            try:
+                found.append(_parse_backup(row))
+            except (ValueError, msgspec.MsgspecError) as error:
+                warnings.append(f"the backup {row['id']} is ignored, because it describes no valid PVC: {error}")
+    return found, warnings
+
+
+def _parse_backup(raw: Mapping[str, Any]) -> Source:
+    row = msgspec.convert(raw, _BackupRow)
+    return Source(
+        Kind.BACKUP,
+        row.id,
+        row.created,
+        claim_record.parse(raw["labels"][claims.MANIFEST_LABEL]),
+        cluster=row.cluster_id,
+        volume=row.volume_path.rpartition("/")[2],
+        shared=bool(row.filesystem),
+        # A shared volume may have no quota, or may exceed it.
+        size=max(row.size, row.used_bytes),
+        namespace_uid=raw["labels"].get(claims.NAMESPACE_UID_LABEL, ""),
+        handle=f"backup-id.{row.id}",
+        is_encrypted=row.source_encrypted,
+    )
+
+
+class _TrashRow(msgspec.Struct, frozen=True):
+    """The fields that `curve volume list --deleted` and `curve fs trash list` have in common."""
+
+    id: Annotated[int, msgspec.Meta(ge=0)]
+    deleted: _Time
+    size: _Size
+    labels: dict[str, str]
+    path: str = ""
+    quota: _Size = 0
+
+
+def parse_trash(
+    rows: Iterable[Mapping[str, Any]], filesystem: str, drivers: Mapping[str, bool], namespace: str
+) -> tuple[list[Source], list[str]]:
+    """Return the deleted PVCs in the trash of a file system, or of block volumes for "", and warnings on invalid ones.
+
+    `drivers` tells for each CSI driver whether it is the file system driver. An empty `namespace` means all.
+    """
+    found = []
+    warnings = []
+    for row in rows:
+        labels = row["labels"]
+        if not labels.get(claims.SPEC_LABEL) or row.get("status") == "deleting":
+            continue
+        try:
+            spec = json.loads(labels[claims.SPEC_LABEL])
+            if namespace in ("", spec["claimRef"]["namespace"]):
+                found.append(_parse_deleted(msgspec.convert(row, _TrashRow), spec, filesystem, drivers))
+        except (ValueError, LookupError, TypeError, RecursionError, msgspec.MsgspecError, CurveError) as error:
+            name = labels.get(claims.PERSISTENT_VOLUME_LABEL, row["id"])
+            warnings.append(f"the volume {name} in the trash is ignored, and may have newer data: {error}")
+    return found, warnings
+
+
+def _parse_deleted(row: _TrashRow, spec: Manifest, filesystem: str, drivers: Mapping[str, bool]) -> Source:
+    entry = TrashEntry(row.id, filesystem, row.path)
+    recorded = recorded_volume.parse(spec, entry, drivers)
+    name = msgspec.convert(row.labels[claims.PERSISTENT_VOLUME_LABEL], ObjectName)
+    size = max((row.quota or row.size) if filesystem else row.size, 1)
+    capacity = {"capacity": {"storage": format_quantity(size)}, "claimRef": spec["claimRef"]}
+    binding = from_manifest(PersistentVolume, {"spec": recorded.to_manifest() | capacity}).spec
+    released = row.labels.get(claims.RELEASED_LABEL)
+    return Source(
+        Kind.TRASH,
+        name,
+        # A retained volume may be deleted long after it was last used.
+        min(row.deleted, msgspec.convert(released, _Time)) if released else row.deleted,
+        _find_record(binding, row.labels.get(claims.MANIFEST_LABEL, "")),
+        cluster=recorded_volume.cluster_of(recorded.csi.volume_handle),
+        volume=name,
+        shared=bool(filesystem),
+        size=size,
+        namespace_uid=row.labels.get(claims.NAMESPACE_UID_LABEL, ""),
+        handle=recorded.csi.volume_handle,
+        binding=binding,
+        recorded=recorded,
+        entry=entry,
+        is_replaced=bool(row.labels.get(claims.REPLACED_LABEL)),
+    )
+
+
+def _find_record(volume: VolumeSpec, stored: str) -> ClaimRecord:
+    """Return the stored record of a volume's PVC, or one without labels if there is none. Raises ValueError."""
+    reference = volume.claim_ref or ObjectReference()
+    with suppress(ValueError):
+        record = claim_record.parse(stored)
+        # The volume may have been bound to another PVC since.
+        if (record.metadata.namespace, record.metadata.name) == (reference.namespace, reference.name):
+            return record
+    spec = ClaimSpec(volume.access_modes, volume.storage_class_name, volume_mode=volume.volume_mode)
+    return _record_of(PersistentVolumeClaim(ObjectMeta(reference.name, reference.namespace), spec=spec))
+
+
+def _record_of(claim: PersistentVolumeClaim) -> ClaimRecord:
+    return claim_record.parse(claim_record.encode(claim))
+
+
+def from_volume(volume: PersistentVolume, shared: bool) -> Source:
+    """Return a PersistentVolume that has a `claimRef` as a source. Raises ValueError if it names no valid PVC.
+
+    One that a restore has taken back, and that has not been released again, keeps the kind and time that it had then.
+    """
+    annotations = volume.metadata.annotations
+    kind, time = Kind.RETAINED.value, volume.status.last_phase_transition_time or volume.metadata.creation_timestamp
+    if ORIGIN_ANNOTATION in annotations and volume.status.phase not in ("Released", "Failed"):
+        kind, _, time = annotations[ORIGIN_ANNOTATION].partition(" ")
+    return Source(
+        Kind(kind),
+        volume.name,
+        datetime.fromisoformat(time).astimezone(UTC),
+        _find_record(volume.spec, annotations.get(claim_record.RECORD_ANNOTATION, "")),
+        cluster=recorded_volume.cluster_of(volume.handle),
+        volume=volume.name,
+        shared=shared,
+        size=int(parse_quantity(volume.spec.capacity.storage)),
+        namespace_uid=annotations.get(claim_record.NAMESPACE_UID_ANNOTATION, ""),
+        handle=volume.handle,
+        binding=volume.spec,
+        is_replaced=claim_record.REPLACED_ANNOTATION in annotations,
+    )
+
+
+def from_snapshot(
+    snapshot: VolumeSnapshot, content: VolumeSnapshotContent, shared: bool, volumes: Mapping[str, Source]
+) -> Source | None:
+    """Return a ready snapshot of a PVC as a source, or None for any other VolumeSnapshot. Raises ValueError.
+
+    The record of the PVC comes from the volume of which the snapshot was taken, if `volumes` has its CSI ID.
+    """
+    name = snapshot.spec.source.persistent_volume_claim_name
+    handle = content.status.snapshot_handle
+    # A tenant writes the VolumeSnapshot, so only the content proves whose it is.
+    is_own = content.spec.volume_snapshot_ref.uid == snapshot.uid and not snapshot.is_deleting
+    if not (name and is_own and content.status.ready_to_use) or handle.startswith(_BACKUP_HANDLES):
+        return None
+    volume = volumes.get(content.spec.source.volume_handle)
+    if volume and (volume.namespace, volume.name) == (snapshot.namespace, name):
+        record = volume.claim
+    else:
+        modes = ("ReadWriteMany",) if shared else ("ReadWriteOnce",)
+        spec = ClaimSpec(modes, volume_mode=content.spec.source_volume_mode or "Filesystem")
+        record = _record_of(PersistentVolumeClaim(ObjectMeta(name, snapshot.namespace), spec=spec))
+    return Source(
+        Kind.SNAPSHOT,
+        snapshot.name,
+        datetime.fromtimestamp(content.status.creation_time / 1e9, UTC),
+        record,
+        cluster=recorded_volume.cluster_of(handle),
+        volume=volume.volume if volume else "",
+        shared=shared,
+        size=content.status.restore_size,
+        namespace_uid="",
+        handle=handle,
+    )
+
+
+def complete_snapshot(snapshot: Source, namespace_uid: str, others: Iterable[Source]) -> Source:
+    """Return a snapshot with its namespace's UID and, if its volume is gone, the PVC's record from another source."""
+    if not snapshot.storage_class:
+        key = (snapshot.namespace, snapshot.name, namespace_uid, snapshot.shared, snapshot.claim.spec.volume_mode)
+        same = [
+            each
+            for each in others
+            if (each.namespace, each.name, each.namespace_uid, each.shared, each.claim.spec.volume_mode) == key
+        ]
+        if same:
+            snapshot = replace(snapshot, claim=max(same, key=lambda each: each.taken).claim)
+    return replace(snapshot, namespace_uid=namespace_uid)
+
+
+def choose(sources: Sequence[Source]) -> tuple[list[Source], list[str]]:
+    """Return the newest source of each PVC of one namespace, and warnings where the user may want another one.
+
+    `sources` must be ordered oldest first, and not be empty.
+
+    Raises:
+        InvalidArgument: The sources are from several clusters, whose namespaces may be unrelated.
+    """
+    clusters = {each.cluster: f"{each.cluster} (latest: {each})" for each in sources}
+    if len(clusters) > 1:
+        raise InvalidArgument(
+            f"there is data of several clusters: {', '.join(clusters.values())}", todo="Choose one with --cluster-id"
+        )
+    histories: dict[str, list[Source]] = defaultdict(list)
+    for each in sources:
+        histories[each.name].append(each)
+    # The namespace may have been deleted and created again. The newest source decides which one is meant.
+    namespace_uid = find_latest_namespace(sources)
+    chosen = []
+    warnings = []
+    for _, history in sorted(histories.items()):
+        latest = history[-1]
+        if latest.namespace_uid not in ("", namespace_uid):
+            warnings.append(
+                f"leaving out {latest}, because it belongs to an earlier namespace of that name. To restore it, give "
+                "its name as an argument"
+            )
+            continue
+        chosen.append(latest)
+        if earlier := [each for each in history if latest.volume and each.volume not in ("", latest.volume)]:
+            warnings.append(
+                f"the PVC {latest.namespace}/{latest.name} was created again, and its newest source is of the new "
+                f"volume. To restore the earlier volume, use --at {format_time(earlier[-1].taken)}"
+            )
+    return chosen, warnings + _compare_instants([histories[each.name] for each in chosen if not each.shared])
+
+
+def find_latest_namespace(sources: Sequence[Source]) -> str:
+    """Return the UID of the namespace of the last source for which that is known, or ""."""
+    return next((each.namespace_uid for each in reversed(sources) if each.namespace_uid), "")
+
+
+def _compare_instants(histories: Sequence[Sequence[Source]]) -> list[str]:
+    """Return a warning if the newest sources of these block PVCs are not from one instant."""
+    times = {history[-1].taken for history in histories}
+    # Volumes that have all their writes fit together, whenever each was released.
+    if len(times) < 2 or not any(history[-1].is_copied for history in histories):
+        return []
+    common = set.intersection(*({each.taken for each in history} for history in histories))
+    return [
+        f"the sources of the block PVCs of {histories[0][0].namespace} are from different instants, between "
+        f"{format_time(min(times))} and {format_time(max(times))}, so a replica can be ahead of its source"
+        + (f". For the last common instant, use --at {format_time(max(common))}" if common else "")
+    ]
+
+
+def helper_name(source: Source, namespace: str) -> str:
+    """Return the name of the VolumeSnapshot and the VolumeSnapshotContent that copy a source into a namespace."""
+    return f"restored-{hashlib.sha256(f'{namespace}/{source.handle}'.encode()).hexdigest()[:32]}"
+
+
+def build_helpers(source: Source, namespace: str, driver: str) -> tuple[Manifest, Manifest]:
+    """Return the VolumeSnapshotContent and the VolumeSnapshot through which a PVC gets a copy of a source."""
+    name = helper_name(source, namespace)
+    labels = {RESTORED_LABEL: namespace}
+    content = {
+        "apiVersion": names.SNAPSHOT_API,
+        "kind": "VolumeSnapshotContent",
+        "metadata": {"name": name, "labels": labels},
+        "spec": {
+            "driver": driver,
+            "deletionPolicy": "Retain",
+            "source": {"snapshotHandle": source.handle},
+            "sourceVolumeMode": source.claim.spec.volume_mode,
+            "volumeSnapshotRef": {"name": name, "namespace": namespace},
+        },
+    }
+    snapshot = {
+        "apiVersion": names.SNAPSHOT_API,
+        "kind": "VolumeSnapshot",
+        "metadata": {"name": name, "namespace": namespace, "labels": labels},
+        "spec": {"source": {"volumeSnapshotContentName": name}},
+    }
+    return content, snapshot
+
+
+def build_claim(source: Source, record: ClaimRecord, namespace: str, storage_class: str) -> Manifest:
+    """Return the PVC that a record describes, with the data of a source. Only a copy can have another class."""
+    if volume := source.binding:
+        return claim_record.build_claim(
+            record,
+            namespace,
+            source.name,
+            size=claim_record.fit_size(record.size, volume.capacity.storage),
+            volumeName=source.id,
+            accessModes=[each for each in record.spec.access_modes if each in volume.access_modes]
+            or list(volume.access_modes),
+            volumeMode=volume.volume_mode,
+            storageClassName=volume.storage_class_name,
+            volumeAttributesClassName=volume.volume_attributes_class_name or None,
+        )
+    # Without a recorded size, round that of the source up to whole MiB, and request at least one.
+    size = record.size or format_quantity(max(-(-source.size // MiB), 1) * MiB)
+    group = names.SNAPSHOT_API.partition("/")[0]
+    helper = {"apiGroup": group, "kind": "VolumeSnapshot", "name": helper_name(source, namespace)}
+    return claim_record.build_claim(
+        record, namespace, source.name, size=size, storageClassName=storage_class, dataSource=helper
+    )
