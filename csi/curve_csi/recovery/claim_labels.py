@@ -36,7 +36,8 @@ def _claim_of(volume: PersistentVolume) -> ObjectReference | None:
 def choose_labels(volumes: list[PersistentVolume], drivers: Mapping[str, str], cluster_id: str) -> _Labels:
     """Return the labels that name the PVC of each volume or quota directory, derived from the PersistentVolumes.
 
-    If several PersistentVolumes refer to the same storage, the oldest one that has a PVC wins.
+    If several PersistentVolumes refer to the same storage, the oldest one that has a PVC wins. Storage whose labels
+    must stay as they are gets an empty dictionary.
     """
 
     def rank(volume: PersistentVolume) -> tuple[bool, str, str]:
@@ -54,7 +55,10 @@ def choose_labels(volumes: list[PersistentVolume], drivers: Mapping[str, str], c
                 shared = fs_id.parse(volume.handle)
                 # The handle of a manually created PersistentVolume names no cluster.
                 if shared.cluster in ("", cluster_id):
-                    wanted.setdefault((shared.filesystem, shared.directory), labels)
+                    # A directory's labels are written as a whole, so an update could erase the record that
+                    # DeleteVolume is storing for the trash.
+                    is_reclaimed = not _claim_of(volume) and volume.spec.persistent_volume_reclaim_policy == "Delete"
+                    wanted.setdefault((shared.filesystem, shared.directory), {} if is_reclaimed else labels)
     return wanted
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from curve_csi.recovery.claim_labels import choose_labels
 from curve_kube.objects.decoding import from_manifest
@@ -44,3 +45,10 @@ def test_oldest_claimed_volume_names_a_shared_directory() -> None:
         persistent_volume("fs", "/shared/a", "older", year=2025),
     ]
     assert choose_labels(volumes, DRIVERS, "c") == {("shared", "a"): labels_for("shop", "older", "pv-older")}
+
+
+@pytest.mark.parametrize(("policy", "labels"), [("Delete", {}), ("Retain", labels_for("", "", "pv-db"))])
+def test_directory_that_is_about_to_be_deleted_is_left_alone(policy: str, labels: dict[str, str]) -> None:
+    volume = persistent_volume("fs", "1.c/shared/a", "db", "Released")
+    volume = replace(volume, spec=replace(volume.spec, persistent_volume_reclaim_policy=policy))
+    assert choose_labels([volume], DRIVERS, "c") == {("shared", "a"): labels}
