@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
 
@@ -124,7 +124,9 @@ def _list_volumes(
             and each.spec.claim_ref is not None
             and namespace in ("", each.spec.claim_ref.namespace)
         ]
-        claim_uids = {each.uid for each in kubectl.list_optional(PersistentVolumeClaim, namespace)}
+        # A PVC that is being deleted may be gone at any moment, and its volume then has the newest data.
+        claims = kubectl.list_optional(PersistentVolumeClaim, namespace)
+        claim_uids = {each.uid for each in claims if not each.is_deleting}
         moving = [each.name for each in volumes if _is_being_released(each, claim_uids)]
         if not moving or time.monotonic() >= deadline:
             return volumes, claim_uids
@@ -153,7 +155,9 @@ def _add_volume(found: Findings, source: Source, volume: PersistentVolume, claim
             found.origins.append(source)
     # Without a UID, the volume is reserved for a PVC of that name. It counts if an interrupted restore has done that.
     elif uid or is_taken_back:
-        found.sources.append(source)
+        # A volume that has not been released yet has the time at which it was bound, but its data is current.
+        is_current = bool(uid) and volume.status.phase == "Bound"
+        found.sources.append(replace(source, taken=datetime.now(UTC)) if is_current else source)
 
 
 def _add_trash(found: Findings, curve: Curve, drivers: Mapping[str, bool], namespace: str) -> None:

@@ -31,7 +31,7 @@ from curve_kube.quantities import parse_quantity
 from curve_kubectl import recorded_volume
 from curve_kubectl.recorded_volume import RecordedSpec, TrashEntry
 from curve_operator import names
-from curve_storage.errors import CurveError, InvalidArgument
+from curve_storage.errors import Corruption, CurveError, InvalidArgument
 from curve_storage.telemetry import claims
 from curve_storage.units import MiB, format_quantity
 
@@ -150,7 +150,8 @@ def parse_backups(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Source], list
     warnings = []
     for row in rows:
         # The name is stored in the backup's index, so it is missing if that cannot be read.
-        if not row["name"]:
+        # A backup that has vanished from the bucket keeps its name, and has failed with Corruption.
+        if not row["name"] or (row["state"] == "failed" and (row.get("error") or {}).get("code") == Corruption.code):
             warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {row['error']['what']}")
         elif row["state"] == "done" and claims.MANIFEST_LABEL in row["labels"]:
             try:
@@ -200,7 +201,15 @@ def parse_trash(
     warnings = []
     for row in rows:
         labels = row["labels"]
-        if not labels.get(claims.SPEC_LABEL) or row.get("status") == "deleting":
+        if row.get("status") == "deleting":
+            continue
+        if not labels.get(claims.SPEC_LABEL):
+            owner, claim, volume = claims.claim_of(labels)
+            if claim and namespace in ("", owner):
+                warnings.append(
+                    f"the volume {volume or row['id']} in the trash is ignored, and may have newer data of "
+                    f"{owner}/{claim}: its PersistentVolume was not recorded"
+                )
             continue
         try:
             spec = json.loads(labels[claims.SPEC_LABEL])

@@ -21,9 +21,9 @@ from curve_kubectl import restore, restore_search, restore_sources
 from curve_kubectl.restore_search import Findings
 from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind
 from curve_storage.cli.output import message_to_dict
-from curve_storage.errors import InvalidArgument, NotFound, Unavailable
+from curve_storage.errors import Corruption, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.telemetry.claims import MANIFEST_LABEL, NAMESPACE_UID_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL
 from curve_storage.units import GiB, MiB
 
 
@@ -330,6 +330,35 @@ def test_newest_usable_source_is_chosen(
     monkeypatch.setattr(restore_search, "RELEASE_SECONDS", 0)
     planned = plan(*objects, **arguments)
     assert (planned.source.reference, planned.result) == (source, result)
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_claim_that_is_still_being_deleted_does_not_get_an_older_source(
+    is_gone: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore_search, "RELEASE_SECONDS", 0)
+    claim = PersistentVolumeClaim(ObjectMeta("db", "a", uid="live", deletion_timestamp=at(9).isoformat()))
+    # Its last pod may end while the bucket is being listed.
+    monkeypatch.setattr(restore, "_list_claims", lambda _: {} if is_gone else {"db": claim})
+    planned = plan(claim, volume("old", 1, "Bound", uid="live", policy="Delete"))
+    assert (planned.source.reference, planned.result) == ("retained/old", "planned" if is_gone else "failed")
+
+
+def test_backup_that_has_vanished_is_not_passed_over_silently(capsys: pytest.CaptureFixture[str]) -> None:
+    vanished = backup("a/db", 2, state=pb.STATE_FAILED, error=pb.Error(code=Corruption.code, what="it has vanished"))
+    del vanished["labels"][MANIFEST_LABEL]
+    never_made = backup("a/db", 3, state=pb.STATE_FAILED, error=pb.Error(code=Unavailable.code))
+    assert chosen([backup("a/db", 1), vanished, never_made]) == ["a-db1"]
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "a-db2" in warning and "it has vanished" in warning
+
+
+@pytest.mark.parametrize(("claim", "is_warned"), [("a/db", True), ("other/db", False), ("", False)])
+def test_deleted_volume_without_a_record_is_not_passed_over_silently(
+    claim: str, is_warned: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plan(curve=answering([backup("a/db", 5)], volume=[{"id": 7, "labels": {CLAIM_LABEL: claim}}]))
+    assert ("may have newer data" in capsys.readouterr().err) == is_warned
 
 
 def test_volume_that_was_set_aside_is_not_passed_over_silently(capsys: pytest.CaptureFixture[str]) -> None:
