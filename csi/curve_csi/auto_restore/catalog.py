@@ -19,13 +19,10 @@ from curve_storage.client.backups import to_exception
 from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.model.backup_series import series_of
 from curve_storage.proto import backups_pb2 as pb
-from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_UID_LABEL, NO_BACKUP, RESTORE_FROM
 from curve_storage.units import format_time
 from curve_storage.untrusted import shell_word
 
-RESTORE_FROM = "csi.curve.io/restore-from"
-"""The annotation of a PVC that holds the ID of the backup that it should get, or NO_BACKUP."""
-NO_BACKUP = "none"
 SETTING = "spec.backup.restoreFrom of the CurveCluster"
 FOR_EMPTY_VOLUME = f"For an empty volume, annotate the PVC with {RESTORE_FROM}={NO_BACKUP}"
 _CLOCK_TOLERANCE_MS = 86_400_000

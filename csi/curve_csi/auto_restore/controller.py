@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from curve_csi.auto_restore import catalog
-from curve_csi.auto_restore.catalog import NO_BACKUP, RESTORE_FROM, SETTING, FormerCluster, NewVolume
+from curve_csi.auto_restore.catalog import SETTING, FormerCluster, NewVolume
 from curve_csi.auto_restore.listing import Listing
 from curve_csi.auto_restore.records import Restore, StoredRecord
 from curve_csi.block import parameters as block_parameters
@@ -32,7 +32,7 @@ from curve_kube.objects.meta import ObjectReference
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
-from curve_storage.telemetry.claims import CLAIM_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, NO_BACKUP, RESTORE_FROM
 from curve_storage.units import format_time
 
 _REFUSALS = (AlreadyExists, FailedPrecondition, InvalidArgument, SourceNotFound)

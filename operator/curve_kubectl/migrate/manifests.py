@@ -25,6 +25,7 @@ from curve_kube.objects.storage import PersistentVolume
 from curve_kubectl.migrate.state import Migration, Request, class_of, lacks_node
 from curve_operator import names
 from curve_operator.names import MIGRATION_KEY, MIGRATION_SOURCE_KEY, MIGRATION_TARGET_KEY
+from curve_storage.telemetry.claims import NO_BACKUP, RESTORE_FROM
 
 ATTRIBUTES_CLASS = "volumeAttributesClassName"
 _CAPABILITIES = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
@@ -90,6 +91,8 @@ def build_target_claim(request: Request, migration: Migration, source: Persisten
     metadata = _temporary_metadata(request, migration.target_claim)
     # With this, the cleanup can check that the source still exists before it discards an unused copy.
     metadata["annotations"][MIGRATION_SOURCE_KEY] = source.name
+    # It must be empty, so it need not wait until the backups of a former cluster can be listed.
+    metadata["annotations"][RESTORE_FROM] = NO_BACKUP
     return _build_claim(metadata, migration, migration.size or capacity_of(source), **spec)
 
 

@@ -20,6 +20,9 @@ NAMESPACE_UID_LABEL = "csi.namespace-uid"
 MANIFEST_LABEL = "csi.claim-manifest"
 """The label of a backup or deleted volume that holds the record of its PVC; see `curve_kube.claim_record`."""
 
+RESTORE_FROM = "csi.curve.io/restore-from"
+"""The annotation of a PVC that holds the ID of the former cluster's backup that it should get, or NO_BACKUP."""
+NO_BACKUP = "none"
 SET_ANNOTATION = "csi.curve.io/snapshot-set"
 """Marks the VolumeSnapshots of one namespace that are to be taken at one instant, which form a *set*.
 

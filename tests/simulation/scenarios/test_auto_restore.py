@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from curve_csi.auto_restore.catalog import NO_BACKUP, RESTORE_FROM
 from curve_csi.auto_restore.controller import AutoRestore
 from curve_csi.auto_restore.listing import REUSE_SECONDS
 from curve_csi.block import controller as block
@@ -37,7 +36,7 @@ from curve_storage.errors import Aborted, FailedPrecondition, Unavailable
 from curve_storage.model.backup_series import series_of
 from curve_storage.proto import backups_pb2, mds_pb2
 from curve_storage.snapshotclone.tasks.namespace_limit import EXCESS_SECONDS
-from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL
+from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NO_BACKUP, RESTORE_FROM
 from curve_storage.units import GiB, MiB
 from tests.simulation.cluster import administrator
 from tests.simulation.cluster.administrator import Administrator

@@ -656,6 +656,13 @@ def test_only_a_directory_on_a_node_that_the_user_names_must_have_files(affinity
     assert ("--require-files" in pod["spec"]["containers"][0]["command"]) == is_required
 
 
+def test_target_does_not_wait_for_a_backup_of_a_former_cluster() -> None:
+    cluster = Kubernetes()
+    Command(cluster, MOVE).run(until=lambda: bool(cluster.of_kind("Pod")))
+    target = cluster.objects[find_migration(cluster.observe().labelled)[1].target_claim]
+    assert target["metadata"]["annotations"]["csi.curve.io/restore-from"] == "none"
+
+
 def test_target_that_is_created_again_is_copied_again() -> None:
     cluster = Kubernetes()
     Command(cluster, MOVE).run(until=lambda: any(phase_of(each) == "Succeeded" for each in cluster.of_kind("Pod")))
