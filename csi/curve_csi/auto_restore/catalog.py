@@ -96,6 +96,8 @@ class Catalog:
         """The PVCs that have backups after the time of `former`."""
         self._namespaces: dict[str, dict[str, ClaimBackup]] = defaultdict(dict)
         """The newest backup for each UID that a namespace has had, by the namespace's name."""
+        self._first: dict[str, ClaimBackup] = {}
+        """The oldest backup for each UID of a namespace."""
         self._clusters: dict[str, int] = {}
         """When each cluster took its newest backup."""
         self._readable_series: set[str] = set()
@@ -113,9 +115,6 @@ class Catalog:
         claim = backup.labels.get(CLAIM_LABEL) or backup.volume_labels.get(CLAIM_LABEL)
         if backup.cluster_id != self._former.id or not claim:
             return
-        if not self._former.includes(backup.created_ms):
-            self._later.add(claim)
-            return
         found = ClaimBackup(
             id=backup.id,
             claim=claim,
@@ -127,10 +126,15 @@ class Catalog:
             volume_mode=_parse_volume_mode(backup.labels.get(MANIFEST_LABEL, "")),
             namespace_uid=backup.labels.get(NAMESPACE_UID_LABEL, ""),
         )
-        self._by_claim[claim].append(found)
-        if found.namespace_uid:
+        if self._former.includes(backup.created_ms):
+            self._by_claim[claim].append(found)
+        else:
+            self._later.add(claim)
+        # A later backup also shows who has had the namespace last.
+        if uid := found.namespace_uid:
             newest = self._namespaces[claim.partition("/")[0]]
-            newest[found.namespace_uid] = max(found, newest.get(found.namespace_uid, found), key=self._recency)
+            newest[uid] = max(found, newest.get(uid, found), key=self._recency)
+            self._first[uid] = min(found, self._first.get(uid, found), key=self._recency)
 
     def _recency(self, backup: ClaimBackup) -> tuple[bool, int]:
         # One that was made while a clock was ahead would otherwise count as the newest for a long time.
@@ -168,8 +172,12 @@ class Catalog:
         """Return the backups of a PVC, oldest first, without those of an earlier namespace of the same name."""
         history = sorted(self._by_claim.get(claim, ()), key=self._recency)
         # The namespace of the newest backup is the present one. An earlier one may have had another tenant.
-        earlier = sorted(map(self._recency, self._namespaces.get(claim.partition("/")[0], {}).values()))[:-1]
-        return [each for each in history if not earlier or self._recency(each) > earlier[-1]]
+        newest = sorted(self._namespaces.get(claim.partition("/")[0], {}).values(), key=self._recency)
+        if len(newest) < 2:
+            return history
+        # A manual backup has no UID, so it may be of an earlier namespace until the present one has made a backup.
+        earlier, first = self._recency(newest[-2]), self._recency(self._first[newest[-1].namespace_uid])
+        return [each for each in history if self._recency(each) > earlier and self._recency(each) >= first]
 
     def _check_readable(self, claim: str, history: list[ClaimBackup]) -> None:
         """Raise FailedPrecondition if an unreadable backup may be the newest one of a PVC."""

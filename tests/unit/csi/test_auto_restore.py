@@ -81,6 +81,21 @@ def test_backup_of_an_earlier_namespace_is_not_given_to_its_successor() -> None:
         catalog.find(DATA, backup_id(1))
 
 
+def test_time_does_not_give_an_earlier_namespace_to_its_successor() -> None:
+    former = FormerCluster("former", at_ms=2 * DAY_MS)
+    catalog = catalog_of(backup(1, uid="earlier"), backup(3, series=2), former=former)
+    with pytest.raises(FailedPrecondition, match="earlier namespace"):
+        catalog.choose(DATA)
+
+
+def test_manual_backup_that_may_be_of_an_earlier_namespace_is_not_given_to_its_successor() -> None:
+    others = [backup(1, uid="earlier"), backup(3, "shop/log", series=2), backup(5, "shop/log", series=2)]
+    manual: dict[str, Any] = {"labels": {}, "volume_labels": {CLAIM_LABEL: DATA}}
+    with pytest.raises(FailedPrecondition, match="earlier namespace"):
+        catalog_of(*others, backup(2, **manual)).choose(DATA)
+    assert chosen_day(catalog_of(*others, backup(4, series=3, **manual))) == 4
+
+
 def test_tenant_cannot_name_the_backup_of_another_claim_or_cluster() -> None:
     catalog = catalog_of(backup(1), backup(2, "other/data", series=2), backup(3, series=3, cluster_id="third"))
     for foreign in (backup_id(2, 2), backup_id(3, 3)):
