@@ -77,7 +77,7 @@ AREAS = {
     ),
     "csi": Area(
         unit="csi kube",
-        simulation="csi_* snapshot_sets",
+        simulation="auto_restore csi_* snapshot_sets",
         integration="csi fs/test_csi.py volumehost/test_csi_*.py",
         needs_all_tools=True,
     ),
