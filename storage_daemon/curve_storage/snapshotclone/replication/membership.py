@@ -61,7 +61,8 @@ async def _create(local: LocalVolumes, offered: OfferedVolume) -> Member:
     has_pool = any(each.name == offered.pool and each.kind == mds_pb2.POOL_KIND_BLOCK for each in pools)
     # `offered` was read from the backup target, which is not trusted. It must not be able to name an existing volume,
     # so no part of the path comes from it.
-    path = f"{(settings.directory or '/replication/' + local.name).rstrip('/')}/{local.name}-{secrets.token_hex(8)}"
+    directory = (settings.directory or f"/replication/{local.name}").rstrip("/")
+    path = local.record.new_path or f"{directory}/{local.name}-{secrets.token_hex(8)}"
     # The path is stored first, so that `_delete_unfinished` finds the volume after an interruption.
     await local.save(replace(local.record, new_path=path))
     request = mds_pb2.CreateVolumeRequest(
@@ -84,11 +85,14 @@ async def _create(local: LocalVolumes, offered: OfferedVolume) -> Member:
 
 
 async def _delete_unfinished(local: LocalVolumes) -> None:
-    """Delete the volume that an interrupted `_create` has left, if there is one."""
+    """Delete the volume that an interrupted `_create` has left, if there is one.
+
+    The path stays in the record, and the next volume gets it. The interrupted request may still reach the MDS, and
+    would otherwise create a volume that nothing refers to.
+    """
     if local.record.new_path:
         with suppress(NotFound):
             await _delete_empty(local, await local.context.get_volume(VolumeRef(path=local.record.new_path)))
-        await local.save(replace(local.record, new_path=""))
 
 
 async def _delete_empty(local: LocalVolumes, volume: Volume) -> None:

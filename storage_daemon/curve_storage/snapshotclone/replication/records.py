@@ -103,7 +103,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         last_number: The highest number that this site has given to a point.
         sent_points: The last points that this site has offered to the other one, or from which it was promoted.
-        new_path: The path of a standby volume that is being created and is not a member yet.
+        new_path: The path of the next standby volume, from the first attempt to create it until it is a member.
         received_lost: What each standby volume lacks of the point that it is receiving or has received last, by UID.
     """
 
