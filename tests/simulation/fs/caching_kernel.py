@@ -191,7 +191,7 @@ class CachingKernel(Kernel):
                 await asyncio.sleep(delay)
             return reply
         finally:
-            device.runnable.remove(thread)
+            device.runnable.discard(thread)
 
     async def _request_and_cache(self, opcode: int, node: int, body: bytes, gid: int = 0, pid: int = 0) -> bytes:
         since = next(self._versions)

@@ -171,6 +171,8 @@ class FileNode:
         if world.rng.random() < 0.8:
             self.unreleased.append(self.mount)
         self.programs.kill()
+        # The threads of the next mount get the same IDs.
+        self.kernel.device.runnable.clear()
         self.process.kill()
         if world.rng.random() < 0.7:
             self.disk.age(world.rng)
