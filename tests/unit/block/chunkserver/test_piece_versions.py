@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import random
 from collections.abc import Sequence
 from typing import Any
@@ -70,6 +69,15 @@ class History:
         self.table.restore(state)
         self.cuts = self.table.volumes[VOLUME]
 
+    def copy(self) -> History:
+        """Return an independent copy. It goes through a checkpoint, because `deepcopy` fails on compiled classes."""
+        other = History()
+        other.contents = list(self.contents)
+        other.snapshots = dict(self.snapshots)
+        other.table.restore(msgspec.msgpack.decode(msgspec.msgpack.encode(self.table.dump())))
+        other.cuts = other.table.volumes[VOLUME]
+        return other
+
     def tags(self, snapshot: int) -> list[bytes]:
         tags = self.table.piece_tags(CHUNK, VOLUME, snapshot)
         return [tags[at : at + PIECE_TAG_BYTES] for at in range(0, len(tags), PIECE_TAG_BYTES)]
@@ -81,7 +89,7 @@ def test_equal_tags_mean_equal_contents(seed: int) -> None:
     rng = random.Random(seed)
     history = History()
     history.cut(rng)
-    saved = copy.deepcopy(history)
+    saved = history.copy()
     seen: dict[tuple[int, bytes], float] = {}
     for _ in range(300):
         match rng.choices(["change", "cut", "overtake", "restart", "save", "revert"], [12, 6, 2, 1, 1, 1])[0]:
@@ -98,9 +106,9 @@ def test_equal_tags_mean_equal_contents(seed: int) -> None:
             case "restart":
                 history.restart(without=rng.choice(("", "", "pieces")))
             case "save":
-                saved = copy.deepcopy(history)
+                saved = history.copy()
             case "revert":
-                history = copy.deepcopy(saved)
+                history = saved.copy()
         for snapshot, contents in history.snapshots.items():
             for piece, tag in enumerate(history.tags(snapshot)):
                 assert seen.setdefault((piece, tag), contents[piece]) == contents[piece]
@@ -120,7 +128,7 @@ def test_only_changed_pieces_get_new_tags_and_the_record_does_not_grow() -> None
         history.restart()
         after = history.tags(snapshot)
         assert {piece for piece in range(PIECES) if before[piece] != after[piece]} == changed
-        during_backup = copy.deepcopy(history)
+        during_backup = history.copy()
         during_backup.change(rng, 0, CHUNK_SIZE)
         assert during_backup.tags(snapshot) == after
         before = after
