@@ -39,7 +39,7 @@ _QUANTITY = r"[0-9]{1,24}(?:\.[0-9]{1,9})?(?:[KMGTPE]i|[mkMGTPE]|[eE][0-9]{1,2})
 
 
 class _Part(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """A part of a record. Decoding drops the fields that it does not declare."""
+    """The base class of the structs that hold a PVC's saved fields. Decoding drops the fields that they lack."""
 
 
 class _Metadata(_Part, frozen=True):

@@ -35,7 +35,7 @@ class TrashEntry:
 
     @property
     def recovery_command(self) -> list[str]:
-        """The arguments of the `curve` command that takes it out of the trash."""
+        """The arguments of the `curve` command that recovers this volume from the trash."""
         if not self.filesystem:
             return ["volume", "recover", operand(self.id)]
         only = [f"--first-id={self.id}", f"--id={self.id}"]

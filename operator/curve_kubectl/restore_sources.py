@@ -399,7 +399,7 @@ def helper_name(source: Source, namespace: str) -> str:
 
 
 def build_helpers(source: Source, namespace: str, driver: str) -> tuple[Manifest, Manifest]:
-    """Return the VolumeSnapshotContent and the VolumeSnapshot through which a PVC gets a copy of a source."""
+    """Build the temporary VolumeSnapshotContent and VolumeSnapshot that serve as a restored PVC's dataSource."""
     name = helper_name(source, namespace)
     labels = {RESTORED_LABEL: namespace}
     content = {

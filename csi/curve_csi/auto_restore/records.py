@@ -19,7 +19,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, Unavailable
 RECORD_LABEL = "csi.curve.io/restore-record"
 RECORD_ANNOTATION = "csi.curve.io/restores"
 _MAX_RESTORES = 16
-"""The number of requests that a record keeps. Each PVC that has the name makes one."""
+"""The maximum number of restores that are remembered for one PVC name. Recreating the PVC can add one."""
 
 
 class Restore(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +49,7 @@ class ClaimRecord(msgspec.Struct, frozen=True):
 
 
 class StoredRecord:
-    """The record of one PVC name in one Curve cluster. `load` must be called first."""
+    """Reads and writes the Lease that records the restores of one PVC name. `load` must be called first."""
 
     def __init__(self, kube: KubeClient, namespace: str, cluster_id: str, claim: str) -> None:
         self._kube = kube

@@ -1,4 +1,4 @@
-"""Keep the record of each bound PVC in the annotations of its PersistentVolume.
+"""Save what is needed to recreate each bound PVC (its *record*) in the annotations of its PersistentVolume.
 
 Kubernetes deletes a PVC before it asks the driver to delete the volume. The driver then takes the record from the
 PersistentVolume and stores it with the volume in the trash, from which `kubectl curve restore` creates the PVC again.

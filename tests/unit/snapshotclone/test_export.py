@@ -48,7 +48,7 @@ class Laptop:
         self.progress: Any = lambda done, total: None
 
     async def export(self, reference: str, *, partial: bool = False, sealer: Sealer | None = None) -> bool:
-        """Return whether the file is complete, and check that the bucket has only been read."""
+        """Export a backup, check that the bucket was only read, and return whether the file is complete."""
         self.store.requests.clear()
         bucket = Bucket(self.store, sealer or Sealer(KEYRING), self.warnings.append)
         try:

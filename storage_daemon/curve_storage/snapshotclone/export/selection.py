@@ -29,7 +29,7 @@ class Listing:
         examples = {error.what: error for error in self.unreadable.values()}
         return [
             f"leaving out {len(self.unreadable)} unreadable backups, which may be newer than the others:",
-            *(f"{count} like {examples[cause]}" for cause, count in counts.most_common(_MAX_CAUSES)),
+            *(f"{count} with an error such as: {examples[cause]}" for cause, count in counts.most_common(_MAX_CAUSES)),
         ]
 
 

@@ -72,7 +72,7 @@ class TarWriter:
     Create one with `open_writer`.
 
     Attributes:
-        sockets: The number of sockets, which tar cannot store. They have no content, and programs create them anew.
+        sockets: The number of sockets, which tar cannot store. They have no content, and programs recreate them.
     """
 
     def __init__(self, database: sqlite3.Connection) -> None:

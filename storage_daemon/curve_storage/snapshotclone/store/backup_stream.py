@@ -138,7 +138,7 @@ class BackupStream:
 
 
 class DirectoryStream(BackupStream):
-    """Reads the items of a directory's backup, and once the data of its extents. Lost items raise Corruption."""
+    """Reads a directory's backup in order: its metadata, and in one pass its file data. Lost items raise Corruption."""
 
     def __init__(self, backup: BackupReader, policy: DownloadPolicy, parallel: int) -> None:
         super().__init__(backup, policy, parallel)
