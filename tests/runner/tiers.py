@@ -93,6 +93,7 @@ _CLUSTER_PARTS = {
     "databases": _e2e("databases", "shared_disk", "cloudnative_pg", "encrypted_databases"),
     "local-volumes": _e2e("local_databases", "local_volumes"),
     "backups": _e2e("namespace_restore", "velero"),
+    "lost-cluster": _e2e("lost_cluster"),
     "standby": _e2e("standby_site"),
     "migration": _e2e("migration"),
     "oldest": _e2e("oldest_kubernetes"),
