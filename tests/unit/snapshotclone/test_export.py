@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import errno
 import os
 import stat
@@ -185,6 +186,49 @@ async def test_damaged_volume_is_exported_only_on_request(laptop: Laptop, damage
     assert f"bytes {3 * PIECE_BYTES}-" in laptop.warnings[-1]
 
 
+def fail_downloads(laptop: Laptop, monkeypatch: pytest.MonkeyPatch, names: list[str], error: Exception) -> None:
+    """Make the bucket raise an error for some objects, which it still lists."""
+    get = laptop.store.get
+
+    async def get_or_fail(name: str, offset: int, length: int) -> Any:
+        if name in names:
+            raise copy.copy(error)
+        return await get(name, offset, length)
+
+    monkeypatch.setattr(laptop.store, "get", get_or_fail)
+
+
+@pytest.mark.parametrize("archived", ["data of a volume", "data of files", "list of files"])
+async def test_archived_object_is_reported_with_its_remedy(
+    laptop: Laptop, monkeypatch: pytest.MonkeyPatch, archived: str
+) -> None:
+    if archived == "data of a volume":
+        backup = (await laptop.service.back_up(filled(1, 3000))).id
+    else:
+        backup = await laptop.back_up_tree([TOP, *file_with(1, b"a", 1, {0: b"a"}), *file_with(2, b"b", 1, {0: b"b"})])
+    refusal = Corruption("the server refuses (InvalidObjectState)", todo="Check the object's storage class")
+    fail_downloads(laptop, monkeypatch, laptop.store.names("/list-" if "list" in archived else "/pack-"), refusal)
+    with pytest.raises(Corruption, match=r"InvalidObjectState.*storage class"):
+        await laptop.export(backup)
+    if "data" in archived:
+        assert not await laptop.export(backup, partial=True)
+        assert len([line for line in laptop.warnings if "InvalidObjectState" in line and "storage class" in line]) == 1
+
+
+@pytest.mark.slow
+async def test_partial_export_ends_although_a_listed_object_is_never_returned(
+    laptop: Laptop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = filled(3)
+    await laptop.service.back_up(volume)
+    packs = laptop.store.names("/pack-")
+    volume.fill(4)
+    backup = await laptop.service.back_up(volume)
+    fail_downloads(laptop, monkeypatch, packs, NotFound("there is no such object"))
+    assert not await laptop.export(backup.id, partial=True)
+    assert laptop.has_pieces(volume.pieces() | {3: bytes(PIECE_BYTES)})
+
+
 # ---- Tar files
 
 FILES: dict[bytes, tuple[int, dict[int, bytes]]] = {
@@ -338,6 +382,20 @@ def test_unfinished_file_has_no_signature_and_is_removed_when_the_disk_is_full(t
     assert not os.listdir(tmp_path)
 
 
+def test_unfinished_file_is_removed_although_closing_it_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A network file system reports a full disk once more when the file is closed."""
+    close = os.close
+
+    def close_and_fail(descriptor: int) -> None:
+        close(descriptor)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch, pytest.raises(NoSpace), output_file.create(tmp_path / "image"):
+        patch.setattr(os, "close", close_and_fail)
+        raise OSError(errno.ENOSPC, "No space left on device")
+    assert not os.listdir(tmp_path)
+
+
 # ---- Choosing a backup
 
 
@@ -357,6 +415,8 @@ def test_name_means_the_newest_backup_unless_that_is_in_doubt() -> None:
     assert [selection.choose(found, name) for name in ("shop/data", "/v1", "/v1@at-10")] == [new, new, old]
     with pytest.raises(NotFound):
         selection.choose(found, "shop/dat")
+    with pytest.raises(NotFound):
+        selection.choose(listing([replace(old, labels={})]), "/")
     with pytest.raises(FailedPrecondition, match="2 different volumes"):
         selection.choose(listing([old, header(3, 40)]), "shop/data")
     with pytest.raises(FailedPrecondition, match="unreadable"):

@@ -17,11 +17,15 @@ from curve_storage.snapshotclone.export.selection import Listing, choose
 from curve_storage.snapshotclone.store import format
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.known_backups import without_traceback
+from curve_storage.snapshotclone.store.missing_objects import LISTED_SECONDS
 from curve_storage.snapshotclone.store.repository import UNREADABLE, Repository
 
 T = TypeVar("T")
-OUTAGE_SECONDS: Final = 600.0
-"""For how long a request that fails is repeated."""
+OUTAGE_SECONDS: Final = LISTED_SECONDS + 300.0
+"""For how long a request that fails is repeated.
+
+An object that the store lists but never returns looks like an outage at first. A partial export must outlast that.
+"""
 _NOTICE_SECONDS: Final = 60.0
 _REQUEST_SECONDS: Final = 3600.0
 """A last resort, which a slow link must not reach. The S3 client itself ends the requests that make no progress."""

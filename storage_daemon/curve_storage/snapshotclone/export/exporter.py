@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from curve_storage.aio.pacing import cooperatively
@@ -19,6 +19,7 @@ from curve_storage.snapshotclone.export.output_file import OutputFile
 from curve_storage.snapshotclone.store.backup_reader import BackupReader
 from curve_storage.snapshotclone.store.backup_stream import BackupStream, DirectoryStream, DownloadPolicy
 from curve_storage.snapshotclone.store.format import Content
+from curve_storage.snapshotclone.store.repository import DAMAGE_REMEDY
 
 PARALLEL_DOWNLOADS: Final = 16
 """Each has up to 4 MiB, so a latency of 100 ms allows 640 MiB/s."""
@@ -42,6 +43,7 @@ class Exporter:
     report: Callable[[int, int], None]
     warn: Callable[[str], None]
     is_damaged: bool = False
+    _shown_remedies: set[str] = field(default_factory=set, init=False)
 
     async def write(self, output: OutputFile) -> None:
         """Fill the file. Raises Corruption, or Unavailable after a long outage."""
@@ -86,7 +88,9 @@ class Exporter:
                     await stream.check(writer.add)
                 except Corruption as error:
                     # Not even a partial export is possible without the list of files.
-                    todo = "Recover the object from a copy of the store, or use another backup"
+                    todo = (
+                        _specific_remedy(error) or "Recover the object from a copy of the store, or use another backup"
+                    )
                     raise Corruption(error.what, where=error.where, todo=todo) from error
                 await writer.write_headers(output, self._leave_out)
                 await self._fill_files(stream, writer, output)
@@ -117,11 +121,21 @@ class Exporter:
 
     def _accept_loss(self, error: Corruption) -> None:
         """Note that the file will lack something, or raise Corruption if the user has not allowed that."""
+        remedy = _specific_remedy(error)
         if not self.partial:
+            todo = f"{remedy}. If that does not help, use" if remedy else "Use"
             raise Corruption(
-                error.what, where=error.where, todo="Use another backup, or add --partial to export what is left"
+                error.what, where=error.where, todo=f"{todo} another backup, or add --partial to export what is left"
             ) from error
         self.is_damaged = True
+        if remedy and remedy not in self._shown_remedies:
+            self._shown_remedies.add(remedy)
+            self.warn(f"some of the missing data may be recoverable: {error}")
+
+
+def _specific_remedy(error: Corruption) -> str:
+    """Return the advice for data that may not be lost, such as an archived object, or else an empty string."""
+    return "" if error.todo == DAMAGE_REMEDY else error.todo
 
 
 def _show(path: bytes) -> str:

@@ -65,7 +65,9 @@ def create(path: Path) -> Iterator[OutputFile]:
             output.finish()
             _publish(temporary, path)
         finally:
-            os.close(descriptor)
+            # A complete file has been synced, and after a failure this would only repeat the error.
+            with suppress(OSError):
+                os.close(descriptor)
             Path(temporary).unlink(missing_ok=True)
     except OSError as error:
         kind = NoSpace if error.errno in (errno.ENOSPC, errno.EDQUOT) else CurveError

@@ -51,7 +51,8 @@ def select(listing: Listing, reference: str) -> list[BackupHeader]:
 
 
 def _names_of(header: BackupHeader) -> tuple[str, ...]:
-    return header.id, "/".join(claim_in(header)), header.volume_path, f"{header.volume_path}@{header.name}"
+    namespace, claim = claim_in(header)
+    return header.id, claim and f"{namespace}/{claim}", header.volume_path, f"{header.volume_path}@{header.name}"
 
 
 def choose(listing: Listing, reference: str) -> BackupHeader:

@@ -70,6 +70,11 @@ DELETED: Final = "deleted-"
 """The start of the name of the notice that a backup was deleted on purpose."""
 MISSING: Final = "missing-"
 """The start of the name of the warning that a backup of the series has vanished. The number of the day follows."""
+DAMAGE_REMEDY: Final = (
+    "Recover the object from a copy of the store, use another backup, or restore what is left with "
+    "`curve backup restore --partial`"
+)
+"""The advice for an object that cannot be used, unless the store has given its own."""
 _CHECKPOINT: Final = "checkpoint-"
 _OBJECT: Final = re.compile(
     r"(damaged-)?(pack|list)-[0-9a-f]{32}|(checkpoint|deleted|marks)-[0-9a-f]{16}|restore-[0-9a-f]{32}(-[0-9]+)?"
@@ -596,9 +601,7 @@ class Repository:
         return Corruption(
             f"cannot use this backup object: {error.what}",
             where=f"{self.where}/{name}",
-            todo=error.todo
-            or "Recover the object from a copy of the store, use another backup, or restore what is left with "
-            "`curve backup restore --partial`",
+            todo=error.todo or DAMAGE_REMEDY,
         )
 
     @contextmanager
