@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 from contextlib import aclosing
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -77,11 +80,37 @@ async def back_up_every_view(first: str, admin: Administrator) -> None:
     await admin.check_nothing_leaks()
 
 
-@pytest.mark.parametrize("first", ["rollback", "clone", "early"])
-def test_backup_of_each_view_has_the_data_that_has_yet_to_arrive(first: str) -> None:
+def run_with_small_volumes(script: Callable[[Administrator], Coroutine[Any, Any, None]]) -> None:
     world = World(5)
     world.storm = False
     world.mds_settings = {"min_volume_size": SIZE, "volume_granularity": SIZE}
     world.rotate_key()
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
-    run_to_end(Administrator(world, lambda admin: back_up_every_view(first, admin)), simulated(world))
+    run_to_end(Administrator(world, script), simulated(world))
+
+
+@pytest.mark.parametrize("first", ["rollback", "clone", "early"])
+def test_backup_of_each_view_has_the_data_that_has_yet_to_arrive(first: str) -> None:
+    run_with_small_volumes(lambda admin: back_up_every_view(first, admin))
+
+
+async def back_up_unrestored_holes(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.call(admin.mds.namespace.CreateVolume, mds_pb2.CreateVolumeRequest(path="/v", size=SIZE))
+    await write(admin, "/v", "a...")
+    source = await service.back_up("/v")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BackgroundCopy, "copy_all", lambda *_: asyncio.Event().wait())
+        task = await begin(service, source)
+        await write(admin, "/new", "..w.")
+        rate_limit = Mock(take=Mock(return_value=0.0))
+        patch.setattr(service.manager.context, "rate_limit", rate_limit)
+        backup = await service.back_up("/new")
+        assert sum(call.args[0] for call in rate_limit.take.call_args_list) == 2 * PIECE_BYTES
+    await service.runner.redirect(task.id)
+    await service.finish(task.id)
+    await check_backup(admin, service, backup, "a.w.")
+
+
+def test_rate_limit_counts_only_the_data_of_a_volume_that_is_being_restored() -> None:
+    run_with_small_volumes(back_up_unrestored_holes)

@@ -156,6 +156,11 @@ class TaskRun:
             yield
         _transferred.labels(self.task.kind).inc(size)
 
+    def charge(self, size: int) -> None:
+        """Count bytes that were not known when their transfer began. The following transfers wait for them."""
+        self.context.rate_limit.take(size, self.context.clock.monotonic())
+        _transferred.labels(self.task.kind).inc(size)
+
     async def share(
         self, size: int, *, here: Callable[[], Awaitable[T]], on_peer: Callable[[Peer], Awaitable[T]] | None
     ) -> T:

@@ -50,10 +50,14 @@ MIN_SHARED_BYTES = 2 * MiB
 
 
 class PieceReader(NamedTuple):
-    """The access to the pieces of a snapshot. `describe` names them for another instance."""
+    """The access to the pieces of a snapshot. `describe` names them for another instance.
+
+    `lists_holes` means that many pieces may turn out to have no data. The rate limit then counts only the others.
+    """
 
     read: Read
     describe: Callable[[list[SourcePiece[Any]]], VolumePieces | FilePieces]
+    lists_holes: bool = False
 
 
 def _batches_with_positions(
@@ -252,9 +256,11 @@ class Uploader:
 
         async def store_here() -> None:
             async with self._own_batches:
-                async with run.within_limits(size):
+                async with run.within_limits(0 if reader.lists_holes else size):
                     stored = await self._new.read_and_store(started.source.content, sources, reader.read, known)
                     started.pieces.update(zip(batch, stored, strict=True))
+                    if reader.lists_holes:
+                        run.charge(sum(piece.size for piece in stored if piece.blobs))
                 await self._send_full_packs()
 
         async def store_on(peer: Peer) -> None:
@@ -272,7 +278,9 @@ class Uploader:
             started.pieces.update(zip(batch, uploaded.pieces, strict=True))
 
         # The metadata of files is already in this instance's memory, so a peer would have nothing to read.
-        can_use_peer = started.source.content is not Content.FILE_METADATA and size >= MIN_SHARED_BYTES
+        is_readable_by_peer = started.source.content is not Content.FILE_METADATA
+        # A peer's rate limit is charged in advance.
+        can_use_peer = is_readable_by_peer and size >= MIN_SHARED_BYTES and not reader.lists_holes
         async with self._batches.hold((started.position,)):
             await run.share(size, here=store_here, on_peer=store_on if can_use_peer else None)
         self._unfinished_batches -= 1

@@ -20,6 +20,8 @@ from functools import partial
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.block.client.corruption import salvage
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.errors import NotFound
+from curve_storage.proto import mds_pb2
 from curve_storage.snapshotclone.steps.task_run import TaskRun
 from curve_storage.snapshotclone.steps.transfers import VolumePieces
 from curve_storage.snapshotclone.steps.uploader import PieceReader, Uploader
@@ -48,7 +50,18 @@ async def add_pages(run: TaskRun, uploader: Uploader) -> None:
         groups = cooperatively(itertools.groupby(chunks, _page_key_of), 50)
         pages = (_describe_page(reader, key, list(page_chunks)) async for key, page_chunks in groups)
         describe = partial(VolumePieces, run.task.source.volume_id, run.task.source.sn)
-        await uploader.add_pages(pages, PieceReader(partial(read_pieces, reader), describe))
+        # The chunkservers list every block that has yet to be restored, because they do not know whether it has data.
+        lists_holes = await _is_being_restored(run)
+        await uploader.add_pages(pages, PieceReader(partial(read_pieces, reader), describe, lists_holes))
+
+
+async def _is_being_restored(run: TaskRun) -> bool:
+    try:
+        volume = await run.context.get_volume(mds_pb2.VolumeRef(id=run.task.source.volume_id))
+    except NotFound:
+        # A snapshot can outlive its volume.
+        return False
+    return volume.HasField("restore")
 
 
 def _page_key_of(chunk: ChunkChange) -> int:
