@@ -63,6 +63,17 @@ def test_file_that_is_renamed_while_mapped_has_its_data(here: Path, there: Path)
             assert (there / "config").read_bytes() == b"new"
 
 
+@pytest.mark.parametrize("size", [3, MiB])
+def test_directory_that_is_renamed_while_its_file_is_mapped_has_the_data(here: Path, there: Path, size: int) -> None:
+    (here / "tmp/sub").mkdir(parents=True)
+    with opened(here / "tmp/sub/file", os.O_CREAT | os.O_RDWR) as file:
+        os.ftruncate(file, size)
+        with mmap.mmap(file, size) as mapping:
+            mapping[:3] = b"new"
+            os.rename(here / "tmp", here / "done")
+            assert (there / "done/sub/file").read_bytes()[:3] == b"new"
+
+
 def test_mapped_data_is_seen_after_the_writer_has_exited(here: Path, there: Path) -> None:
     subprocess.run([sys.executable, "-S", "-c", MAPPING_WRITER, here / "file", str(8 * MiB)], check=True)
     assert (there / "file").read_bytes().count(b"x") == 8 * MiB

@@ -23,6 +23,7 @@ from curve_storage.fs.metaserver.cache_holders import CacheHolders
 from curve_storage.fs.mount.invalidation_poller import InvalidationPoller
 from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.pending_replies import PendingReplies
+from curve_storage.fs.mount.publishing import Publisher
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests.leases import AcquireLease
 from tests.simulation.mutations.registry import FILES, mutation
@@ -110,7 +111,7 @@ def unfinished_invalidations_expire(patch: pytest.MonkeyPatch) -> None:
 # --- file contents ---------------------------------------------------------------------------------------------------
 
 
-async def _nothing(*_: Any) -> None:
+async def _nothing(*_: Any, **__: Any) -> None:
     pass
 
 
@@ -179,12 +180,12 @@ def mapped_pages_are_not_written_back(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A file is renamed before its data is stored", FILES, _CONTENT)
 def renames_do_not_flush(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Filesystem, "flush_by_name", _nothing)
+    patch.setattr(Publisher, "prepare", _nothing)
 
 
 @mutation("A file is renamed before the pages of its mappings are stored", FILES, _CONTENT)
 def renames_leave_mapped_pages(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Filesystem, "flush_for_new_name", Filesystem.flush)
+    patch.setattr(Filesystem, "flush_with_mappings", Filesystem.flush)
 
 
 @mutation("Staged appends are committed at the offset that the mount has assumed", FILES, _CONTENT)

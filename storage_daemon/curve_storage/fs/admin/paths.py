@@ -58,17 +58,25 @@ async def path_of(metadata: MetadataClient, directory: Inode) -> bytes | None:
     return path
 
 
+async def walk(metadata: MetadataClient, directory: Inode) -> AsyncIterator[Inode]:
+    """Yield the inode of each name below a directory."""
+    pages = [ListDirectory(directory.ino, 0, MAX_PAGE_ITEMS)]
+    while pages:
+        page = pages.pop()
+        reply = await metadata.query(page.ino, page, expected=(errno.ESTALE,))
+        if reply.entries and not reply.is_last:
+            pages.append(ListDirectory(page.ino, reply.entries[-1].position, MAX_PAGE_ITEMS))
+        for entry in reply.entries:
+            if entry.inode.is_directory:
+                pages.append(ListDirectory(entry.inode.ino, 0, MAX_PAGE_ITEMS))
+            yield entry.inode
+
+
 async def walk_files(metadata: MetadataClient, root: Inode) -> AsyncIterator[Inode]:
     """Yield `root` if it is a regular file, and all regular files below it if it is a directory."""
     if root.is_file:
         yield root
-    pages = [ListDirectory(root.ino, 0, MAX_PAGE_ITEMS)] if root.is_directory else []
-    while pages:
-        page = pages.pop()
-        if entries := (await metadata.query(page.ino, page, expected=(errno.ESTALE,))).entries:
-            pages.append(ListDirectory(page.ino, entries[-1].position, MAX_PAGE_ITEMS))
-        for entry in entries:
-            if entry.inode.is_directory:
-                pages.append(ListDirectory(entry.inode.ino, 0, MAX_PAGE_ITEMS))
-            elif entry.inode.is_file:
-                yield entry.inode
+    elif root.is_directory:
+        async for inode in walk(metadata, root):
+            if inode.is_file:
+                yield inode

@@ -44,10 +44,9 @@ from curve_storage.fs.client.page_cache import MAX_REMEMBERED_FILES, KernelNotif
 from curve_storage.fs.client.unlinked_files import UnlinkedFiles
 from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.client.write_errors import WriteErrors
-from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, MAX_JOURNALED_DATA, FileLock, Inode, overlap
+from curve_storage.fs.protocol.model import MAX_INT64, MAX_JOURNALED_DATA, FileLock, Inode, overlap
 from curve_storage.fs.protocol.requests.attributes import GetInode, GetXattr, SetAttributes, SetXattr
 from curve_storage.fs.protocol.requests.base import BaseCommand, BaseQuery, InodeReply
-from curve_storage.fs.protocol.requests.directories import Lookup
 from curve_storage.fs.protocol.requests.invalidations import ChangedRange
 from curve_storage.fs.protocol.requests.slices import Allocate, GetSlices, SlicesReply
 from curve_storage.fuse.ops import Buffer
@@ -60,7 +59,6 @@ _SYNC_FLAGS: Final = os.O_DSYNC | os.O_DIRECT
 """The open flags that make a write synchronous."""
 _CAPABILITY: Final = b"security.capability"
 _NO_XATTR: Final = (errno.ENODATA,)
-_MISSING: Final = (errno.ENOENT, errno.ESTALE)
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 _log = logs.get("files")
@@ -103,6 +101,7 @@ class Filesystem:
         files: The files that have handles, staged writes or requests in progress, by inode number.
         pages: Drops the kernel's cached pages when they are outdated.
         unlinked: Keeps files that are unlinked but open *charged*, that is, counted in the usage of their quota.
+        write_errors: Decides which calls fail because earlier writes were dropped.
         admission: Decides whether a write may be staged, given the quota and the space on the node's disk.
     """
 
@@ -124,7 +123,7 @@ class Filesystem:
         self._tasks = TaskSet()
         self.pages = PageCache(self.files, self.handles, metadata, self._tasks)
         self.unlinked = UnlinkedFiles(self.handles, metadata)
-        self._write_errors = WriteErrors(self.handles, metadata)
+        self.write_errors = WriteErrors(self.handles, metadata)
         self.is_read_only = False
         """Whether the mount may not write, and so gets no delegations."""
         self.has_kernel = False
@@ -198,7 +197,7 @@ class Filesystem:
         file = self.files.get(inode.ino)
         return inode if file is None else file.local_view(inode)
 
-    def _may_be_mapped(self, ino: int) -> bool:
+    def may_be_mapped(self, ino: int) -> bool:
         """Return whether a mapping may have changed pages of a file that the kernel has not written back.
 
         The kernel reports neither mappings nor changed pages, but it keeps a mapping's handle open even after close(2).
@@ -212,7 +211,7 @@ class Filesystem:
         Writes through mmap(2) may have filled the holes without reaching this process yet, so `st_blocks` must include
         them.
         """
-        if not self._may_be_mapped(inode.ino):
+        if not self.may_be_mapped(inode.ino):
             return inode
         # Act as if the whole file had been written once more, except for the preallocated ranges, which count anyway.
         # For a file of 10 MiB with 3 MiB of data, that makes 13 MiB, which `st_blocks` caps at the file's 10 MiB.
@@ -233,7 +232,7 @@ class Filesystem:
             inode = await file.flush_and_execute(request_id, command)
         if isinstance(command, SetAttributes) and command.size is not None:
             file.kernel_view.size = inode.size
-            self._write_errors.on_truncated(inode.ino, command.size)
+            self.write_errors.on_truncated(inode.ino, command.size)
         return inode
 
     async def get_xattr(self, ino: int, name: bytes | None) -> bytes | None:
@@ -391,7 +390,7 @@ class Filesystem:
             offset = file.local_view(inode).size
         if not await self.admission.admit(file, inode, offset, len(data)):
             return False
-        self._write_errors.raise_for_write(handle)
+        self.write_errors.raise_for_write(handle)
         return await self._stage(file, offset, data, append_id)
 
     async def _write_unstaged(
@@ -401,7 +400,7 @@ class Filesystem:
         if flags & os.O_DSYNC and handle in self.handles.errors:
             # An application that uses O_DSYNC calls no fsync that could report the error.
             await self.sync(file.ino, handle)
-        self._write_errors.raise_for_write(handle)
+        self.write_errors.raise_for_write(handle)
         if flags & os.O_APPEND:
             await file.append(request_id, bytes(data), self.now())
         else:
@@ -412,13 +411,13 @@ class Filesystem:
                 raise
         # Under a lease, the commit may only have reached the journal, which is not durable yet.
         if flags & _SYNC_FLAGS:
-            await self._write_errors.record_rejected_journal(file.ino, wait=True)
-            self._write_errors.raise_for_write(handle)
+            await self.write_errors.record_rejected_journal(file.ino, wait=True)
+            self.write_errors.raise_for_write(handle)
 
     async def write_back(self, request_id: int, ino: int, offset: int, data: memoryview, flags: int) -> None:
         """Handle the kernel's write-back of mapped pages. A failure is recorded for fsync to report."""
         # The write has no handle, so do for all handles of the file what `write` does for one.
-        self._write_errors.clear_reported(ino)
+        self.write_errors.clear_reported(ino)
         try:
             await self.write(request_id, ino, offset, data, flags)
             return
@@ -483,39 +482,24 @@ class Filesystem:
             with self.using(ino) as file:
                 await file.flush()
 
-    async def flush_by_name(self, parent: int, name: bytes) -> None:
-        """Commit the writes to the file that a directory entry refers to, or to the files below that directory."""
-        has_errors = bool(self.handles.errors) or not self.handles.failed_new_name.issuperset(self.handles.inode_errors)
-        if has_errors or any(file.staging_files or self._may_be_mapped(ino) for ino, file in self.files.items()):
-            reply = await self.metadata.query(parent, Lookup(parent, name), expected=_MISSING)
-            if reply.inode is not None and reply.inode.is_directory:
-                await self._flush_below(reply.inode)
-            elif reply.inode is not None:
-                await self.flush_for_new_name(reply.inode.ino)
+    def may_have_unsent_writes(self) -> bool:
+        """Return whether any file has staged writes, or may have changed pages in a mapping."""
+        return any(file.staging_files or self.may_be_mapped(ino) for ino, file in self.files.items())
 
-    async def _flush_below(self, directory: Inode) -> None:
-        """Commit the staged writes of all files that may be below a directory. Raises an error if that drops any.
-
-        A mount does not know the paths of its files, so these are all files in the same quota directory. Mappings are
-        not written back, because that would empty the page cache of unrelated files.
-        """
-        for file in list(self.files.values()):
-            # A data process does not know the inodes of the files that it has taken over.
-            inode = file.content.inode
-            may_share_quota_dir = inode is None or inode.quota_dir == directory.quota_dir
-            if file.staging_files and may_share_quota_dir and file.ino >> INO_BITS == directory.ino >> INO_BITS:
-                await self.flush(file.ino)
-
-    async def flush_for_new_name(self, ino: int) -> None:
-        """Commit all that was written to a file, also through mappings, before a rename or link publishes it.
-
-        Raises an error if writes were dropped, now or earlier, and the program that has made them does not know yet.
-        """
+    async def flush_with_mappings(self, ino: int) -> None:
+        """Commit all that was written to a file, also through mappings. That empties its page cache if it has any."""
         if ino in self.files:
             with self.using(ino) as file:
                 await self._write_back_mappings(file)
                 await file.flush()
-        self._write_errors.raise_for_new_name(ino)
+
+    async def flush_for_new_name(self, ino: int) -> None:
+        """Commit all that was written to a file before a rename or link publishes it.
+
+        Raises an error if this mount has dropped writes, now or earlier, and no fsync has reported that.
+        """
+        await self.flush_with_mappings(ino)
+        await self.write_errors.raise_for_new_name(ino)
 
     async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""
@@ -526,8 +510,8 @@ class Filesystem:
                 await file.flush()
             elif (failure := await file.return_delegation(is_contended=False)) is not None:
                 raise failure
-        await self._write_errors.record_rejected_journal(ino, wait=False)
-        self._write_errors.raise_for_close(handle)
+        await self.write_errors.record_rejected_journal(ino, wait=False)
+        self.write_errors.raise_for_close(handle)
 
     def _has_other_writer(self, ino: int, handle: int) -> bool:
         """Return whether a file has a writable handle other than `handle`, or any at all if that is 0."""
@@ -545,13 +529,13 @@ class Filesystem:
                     await file.content.refresh()
             if self.metadata.calls.fatal_error is not None:
                 raise self.metadata.calls.fatal_error
-            await self._write_errors.record_rejected_journal(ino, wait=True)
-            await self._write_errors.raise_for_sync(file, handle)
+            await self.write_errors.record_rejected_journal(ino, wait=True)
+            await self.write_errors.raise_for_sync(file, handle)
 
     async def seek(self, ino: int, offset: int, *, data: bool) -> int:
         """Return the offset for lseek(2) with SEEK_DATA or, if `data` is false, SEEK_HOLE."""
         # Check this first, because the last pages of a mapping that ends during the flush could miss it.
-        may_be_mapped = self._may_be_mapped(ino)
+        may_be_mapped = self.may_be_mapped(ino)
         with self.using(ino) as file:
             await self._flush_quietly(file)
             size = (await file.content.refresh()).size
@@ -663,7 +647,7 @@ class Filesystem:
         with self.using(ino) as file:
             owners = {each for each in file.exclusive_owners if self.handles.has_locked(ino, each[0])}
             file.exclusive_owners = owners
-            if owners and self._may_be_mapped(ino):
+            if owners and self.may_be_mapped(ino):
                 if file.is_delegated and await file.acquire_delegation() and not file.delegation.is_recalled:
                     self._set_deferred_unlocks(file, file.delegation.deferred_unlocks + 1)
                 else:
@@ -675,7 +659,7 @@ class Filesystem:
         inode = file.content.inode
         is_empty = inode is not None and not file.local_view(inode).size
         deferred_unlocks = file.delegation.deferred_unlocks
-        if self._may_be_mapped(file.ino) and not is_empty:
+        if self.may_be_mapped(file.ino) and not is_empty:
             await self.pages.write_back(file.ino)
         # An unlock that was deferred meanwhile may have pages that this write-back has missed.
         if file.delegation.deferred_unlocks == deferred_unlocks:

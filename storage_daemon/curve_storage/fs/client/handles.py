@@ -53,7 +53,6 @@ class HandleTable:
         reported: The handles in `errors` whose fsync has returned the error.
         failed_write: The handles in `errors` for which a write has returned the error in this process.
         inode_errors: The errno for each inode whose dropped writes no fsync in this mount has reported yet.
-        failed_new_name: The inodes in `inode_errors` for which a rename or link has returned the error in this process.
         deferred_pages: The open inodes whose mapped pages an unlock has not written back. See `delegation`.
         inherited_appends: For each open inode, the last FUSE request whose append an earlier data process has staged,
             and may not have answered. There is only one, because the kernel sends a file's appends one at a time.
@@ -66,7 +65,6 @@ class HandleTable:
         self.reported: set[int] = set()
         self.failed_write: set[int] = set()
         self.inode_errors: dict[int, int] = {}
-        self.failed_new_name: set[int] = set()
         self.deferred_pages: set[int] = set()
         self.inherited_appends: dict[int, int] = {}
         self._path = path
@@ -121,7 +119,6 @@ class HandleTable:
 
     def set_inode_error(self, ino: int, error_number: int) -> None:
         """Set the error that the next fsync of an inode returns, through any handle. 0 clears it."""
-        self.failed_new_name.discard(ino)
         if self.inode_errors.get(ino, 0) != error_number:
             self._append(_INODE_ERROR, 0, ino, error_number)
 

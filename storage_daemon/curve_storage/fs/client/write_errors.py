@@ -15,6 +15,8 @@ process exits. The calls on a handle with an error do this:
     close   Fails, and clears nothing.          Succeeds.
     fsync   Fails, and clears records 2 and 3.  Fails again, so that a retry is not taken for success.
 
+A rename or link fails while record 2 or 3 exists, and clears nothing. Emptying the file clears both.
+
 `HandleTable` stores records 1 and 2, so that they survive a restart of the data process. The write path
 calls its `clear_reported` directly, before `raise_for_write`.
 """
@@ -73,20 +75,26 @@ class WriteErrors:
         if error_number := self._unreported_error(handle):
             raise OSError(error_number, os.strerror(error_number))
 
-    def raise_for_new_name(self, ino: int) -> None:
-        """Raise the error of a file's writable handle, unless a write or an fsync has returned it.
-
-        If the writers have closed the file, raise the inode's error, because many programs ignore the result of close.
-        That happens only once, so that the damaged file can still be moved away.
-        """
+    def list_inodes(self) -> set[int]:
+        """Return the inodes for which `raise_for_new_name` may raise an error."""
         handles = self._handles
-        writers = [each for each in handles.by_inode.get(ino, ()) if may_write(each) and each in handles.errors]
-        for handle in writers:
-            if handle not in handles.failed_write:
-                self.raise_for_close(handle)
-        if not writers and (error_number := handles.inode_errors.get(ino)) and ino not in handles.failed_new_name:
-            handles.failed_new_name.add(ino)
+        inos = set(handles.inode_errors) | self._metadata.list_losses()
+        if handles.errors:
+            inos.update(
+                [ino for ino, opened in handles.by_inode.items() if not handles.errors.keys().isdisjoint(opened)]
+            )
+        return inos
+
+    async def raise_for_new_name(self, ino: int) -> None:
+        """Raise the error of a file that is about to be published, because many programs ignore the result of close."""
+        await self.record_rejected_journal(ino, wait=False)
+        handles = self._handles
+        if error_number := handles.inode_errors.get(ino):
             raise OSError(error_number, os.strerror(error_number))
+        # Somebody else's fsync or truncation does not tell the writer.
+        for handle in handles.by_inode.get(ino, ()):
+            if may_write(handle) and handle not in handles.failed_write:
+                self.raise_for_close(handle)
 
     async def raise_for_sync(self, file: OpenFile, handle: int) -> None:
         """Raise the error in any of the three records. The file's inode must have just been fetched."""

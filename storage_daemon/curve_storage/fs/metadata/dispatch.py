@@ -36,6 +36,7 @@ from curve_storage.fs.metadata.ops import (
     stores,
     trash,
     unlinked_inodes,
+    write_errors,
 )
 from curve_storage.fs.metadata.partition import (
     KeyReader,
@@ -235,7 +236,7 @@ def _run_mount_command(
             # If the mount has lost its lock, the file belongs to the new lock holder, who must not get this error.
             if command.errno:
                 locks.check_not_revoked(partition, command.ino, session_id)
-            return content.set_write_error(partition, command)
+            return write_errors.set_error(partition, command)
         case ReplayJournal():
             return journal_replay.replay_journal(stored, partition, session, command)
         case AcquireLease():

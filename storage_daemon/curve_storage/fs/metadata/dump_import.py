@@ -41,6 +41,7 @@ IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.TRASH: trash_entries.decode, keys.TRASH_INDEX: bytes, keys.TRASHED_QUOTA_DIR: trash_entries.decode,
     keys.TRASH_NAME: bytes, keys.OLD_VERSION: bytes, keys.PURGED: trash_entries.decode,
     keys.REMOVED_QUOTA_DIR: decode_quota_dir, keys.UNLINKED_INDEX: bytes, keys.CLONE: bytes,
+    keys.WRITE_ERROR: bytes,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 

@@ -50,6 +50,8 @@ XATTR: Final = b"x"
 """ino, name: the value of an extended attribute."""
 LOCKS: Final = b"k"
 """ino: the locks of the file."""
+WRITE_ERROR: Final = b"L"
+"""dir, ino: an index of the files that have `Inode.write_error`."""
 SLICE: Final = b"r"
 """ino, chunk, sequence number: a slice. A chunk is 64 MiB of the file, and newer slices have higher numbers."""
 

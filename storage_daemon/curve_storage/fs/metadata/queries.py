@@ -39,6 +39,7 @@ from curve_storage.fs.metadata.ops import (
     stores,
     trash,
     write_budgets,
+    write_errors,
 )
 from curve_storage.fs.metadata.partition import (
     BYPASS_ALL_LEASES,
@@ -97,10 +98,12 @@ from curve_storage.fs.protocol.requests.slices import (
     FILES_PER_GROUP,
     GetSlices,
     GetSmallFiles,
+    HasWriteErrors,
     NextChunk,
     NextChunkReply,
     SlicesReply,
     SmallFilesReply,
+    WriteErrorsReply,
 )
 from curve_storage.fs.protocol.requests.snapshots import (
     GetSnapshot,
@@ -259,6 +262,8 @@ def _dispatch(partition: Partition, query: Query) -> Reply:
             return compaction.list_changed(partition, query)
         case PeekInode():
             return _peek_inode(partition, query.ino)
+        case HasWriteErrors():
+            return WriteErrorsReply(found=write_errors.may_exist_in(partition, query.quota_dir))
         case ListTrash():
             return trash.list_page(partition, query)
         case ListSessions():

@@ -101,6 +101,11 @@ class CachedNames:
             return None
         return EntryName(parent, name)
 
+    def inode_of(self, key: NameKey) -> int:
+        """Return the inode that the kernel has cached for a name, or 0."""
+        name = self._names.get(key)
+        return name.ino if name is not None and self._now() < name.until else 0
+
     def _add(self, key: NameKey, name: _CachedName) -> None:
         self.forget(key)
         self._names[key] = name

@@ -36,6 +36,7 @@ from curve_storage.fs.mount.kernel_cache import KernelCache
 from curve_storage.fs.mount.lock_ops import LockOperations
 from curve_storage.fs.mount.metadata_replies import MetadataReplies
 from curve_storage.fs.mount.moved_directories import MovedDirectories
+from curve_storage.fs.mount.publishing import Publisher
 from curve_storage.fs.mount.readdir import DirectoryReader
 from curve_storage.fs.mount.recent_listings import RecentListings
 from curve_storage.fs.mount.xattr_ops import XattrOperations
@@ -122,6 +123,7 @@ class FilesystemOperations(Operations):
         self._files = filesystem
         self._metadata = filesystem.metadata
         self._locks = LockManager(filesystem)
+        self._publisher = Publisher(filesystem)
         self._replies = MetadataReplies(filesystem, self._cache, self._moved, self.directories)
         self.reader = DirectoryReader(filesystem, self._cache, self._listings, self._replies)
         self.xattrs = XattrOperations(filesystem, self._cache)
@@ -269,11 +271,9 @@ class FilesystemOperations(Operations):
         new_name = names[1]
         no_replace = bool(flags & abi.RENAME_NOREPLACE)
         exchange = bool(flags & abi.RENAME_EXCHANGE)
-        # The data must be stored before the name. Otherwise a failure of this node would leave an incomplete file in
-        # place of the old one. For the same reason, the rename fails if the data cannot be stored.
-        await self._files.flush_by_name(source, old_name)
+        await self._prepare_rename(source, old_name)
         if exchange:
-            await self._files.flush_by_name(target, new_name)
+            await self._prepare_rename(target, new_name)
         command = Rename(source, old_name, target, new_name, self._files.now(), no_replace, exchange)
         self._listings.forget(source)
         self._listings.forget(target)
@@ -283,6 +283,11 @@ class FilesystemOperations(Operations):
             self._moved.parents[moved] = target
         await self._files.on_unlinked(reply.unlinked)
         return b""
+
+    async def _prepare_rename(self, parent: int, name: bytes) -> None:
+        # The kernel has just looked up the name, and `parents` has every directory that it knows.
+        ino = self._cache.names.inode_of((parent, name))
+        await self._publisher.prepare(parent, name, is_known_file=ino != 0 and ino not in self._moved.parents)
 
     async def _readlink(self, request: Request, ino: int, body: memoryview) -> bytes:
         return (await self._files.query_inode(ino, GetInode(ino, uncached=True))).target

@@ -325,7 +325,7 @@ class Inode(msgspec.Struct, array_like=True):
     open_unlinked: bool = False
     """Whether the inode is unlinked but counts towards the quotas, because a mount is known to have it open."""
     write_error: int = 0
-    """The errno with which acknowledged writes were dropped, until an fsync on any mount has reported it."""
+    """The errno with which acknowledged writes were dropped, until an fsync has reported it. See `write_errors`."""
     deleted_bytes: int | None = None
     """For an unlinked inode that awaits garbage collection, the bytes that it adds to `QuotaDirectory.deleted`.
 

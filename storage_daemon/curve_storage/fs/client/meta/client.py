@@ -192,6 +192,10 @@ class MetadataClient(ABC):
         """Raise EIO if the metaserver has rejected journaled changes of this inode. Each loss is reported only once."""
         return None
 
+    def list_losses(self) -> set[int]:
+        """Return the inodes for which `report_loss` would raise an error."""
+        return set()
+
 
 class _NumberedCommand:
     """The sequence number of one command, from its first attempt until its reply is no longer needed.

@@ -385,6 +385,9 @@ class WriteBehindClient(MetadataClient):
     def report_loss(self, ino: int) -> None:
         self._lost.report(ino)
 
+    def list_losses(self) -> set[int]:
+        return self._lost.list_inodes()
+
     async def release_leases(self) -> None:
         """Release all leases and stop acquiring new ones. Raises CurveError."""
         self._acquirer.is_enabled = False

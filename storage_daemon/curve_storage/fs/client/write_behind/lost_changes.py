@@ -34,6 +34,9 @@ class LostChanges:
             for ino in inos:
                 (self._directory / str(ino)).touch()
 
+    def list_inodes(self) -> set[int]:
+        return set(self._inos)
+
     def report(self, ino: int) -> None:
         """Raise EIO, once, if changes of an inode were lost."""
 

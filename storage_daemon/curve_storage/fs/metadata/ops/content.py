@@ -15,7 +15,7 @@ import errno
 
 import msgspec
 
-from curve_storage.fs.metadata.ops import file_charges, preallocation, sharing, slices, zeroing
+from curve_storage.fs.metadata.ops import file_charges, preallocation, sharing, slices, write_errors, zeroing
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     MAX_INT64,
@@ -23,7 +23,7 @@ from curve_storage.fs.protocol.model import (
 )
 from curve_storage.fs.protocol.requests.base import InodeReply
 from curve_storage.fs.protocol.requests.delegations import CHANGED_SINCE_REVOCATION
-from curve_storage.fs.protocol.requests.slices import Allocate, Append, SetWriteError, Write
+from curve_storage.fs.protocol.requests.slices import Allocate, Append, Write
 
 
 def write(partition: Partition, request: Write) -> InodeReply:
@@ -129,7 +129,7 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
     grows = size > inode.size
     if not size:
         # The error says that a mount has dropped writes to the file. This truncation would have removed them anyway.
-        inode.write_error = 0
+        write_errors.clear(partition, inode)
     if size < inode.size:
         zeroing.truncate(partition, inode, size)
     else:
@@ -139,16 +139,6 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
         preallocation.remove_from(partition, inode, size)
     file_charges.charge(partition, inode, already_charged, checked=grows)
     return done
-
-
-def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
-    """Store in an inode the errno with which a mount has dropped writes to the file, or clear it with 0."""
-    inode = partition.inode(request.ino)
-    # Another mount that has written the file since a revocation has lost nothing, so its fsync must not fail.
-    if not request.delayed or inode.accepts_delayed_writes(partition.session):
-        inode.write_error = request.errno
-        partition.mark_changed(inode)
-    return InodeReply(inode=inode)
 
 
 def _new_version(partition: Partition, inode: Inode) -> int:

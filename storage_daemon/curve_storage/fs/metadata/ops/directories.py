@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import attributes, file_charges, trash_entries, unlinked_inodes
+from curve_storage.fs.metadata.ops import attributes, file_charges, trash_entries, unlinked_inodes, write_errors
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.database_locks import is_lock_file_name
 from curve_storage.fs.protocol.model import (
@@ -132,6 +132,7 @@ def link(partition: Partition, request: Link) -> InodeReply:
     parent = get_directory(partition, request.parent)
     if inode.is_directory:
         fail(errno.EPERM)
+    write_errors.check_publishable(inode)
     add_link(partition, inode, parent, request.name, request.time)
     return InodeReply(inode=inode)
 
@@ -189,6 +190,7 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
     if source.quota_dir != target.quota_dir:
         fail(errno.EXDEV)
     _check_no_cycle(partition, inode, target)
+    write_errors.check_publishable(inode)
     renaming = _Renaming(partition, request, source, target, entry, inode)
     if existing is None:
         return renaming.move()
@@ -235,6 +237,7 @@ class _Renaming:
         self._remove_old_name()
         other = _get_renamable_inode(partition, existing)
         _check_no_cycle(partition, other, self._source)
+        write_errors.check_publishable(other)
         self._take_over(existing)
         _add_entry(partition, self._source, self._request.name, other, self._request.time, self._entry.position)
         return UnlinkReply()

@@ -22,6 +22,7 @@ from curve_storage.fs.metadata.ops import (
     locks,
     slices,
     unlinked_inodes,
+    write_errors,
 )
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol.dump_format import Pair
@@ -124,6 +125,7 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
     if inode.is_directory and partition.state.last_trash_id:
         partition.delete(keys.key(keys.PURGED, inode.ino))
     locks.remove_all(partition, inode.ino)
+    write_errors.clear(partition, inode)
     partition.delete_inode(inode)
     return True
 

@@ -59,7 +59,7 @@ Query = (
     | space.GetWriteBudget | space.GetSpace | stores.GetStores | stores.ListUnchangedFiles | trash.ListTrash
     | invalidations.WatchInvalidations | restores.ListAbandonedRestores | snapshots.GetSnapshot
     | snapshots.ListSnapshots | snapshots.GetSnapshotPage | snapshots.GetSnapshotSpace | snapshots.ReadView
-    | exclusive_access.GetExclusiveHolder
+    | exclusive_access.GetExclusiveHolder | slices.HasWriteErrors
     | locks.WatchLocks | delegations.RecallDelegation
 )  # fmt: skip
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode

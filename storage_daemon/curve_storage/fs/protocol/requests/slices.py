@@ -152,6 +152,20 @@ class SetWriteError(BaseCommand[InodeReply], tag=28):
     )
 
 
+class WriteErrorsReply(Reply):
+    """The reply to `HasWriteErrors`."""
+
+    found: bool = False
+
+
+class HasWriteErrors(BaseQuery[WriteErrorsReply], tag=85):
+    """Return whether a file in a quota directory, or outside all of them for 0, may have `Inode.write_error`."""
+
+    quota_dir: Number
+
+    traits = QueryTraits(privileged=False, local_copy=False, read_cache=False, kernel_caches=False)
+
+
 class GetSlices(BaseQuery[SlicesReply], tag=68):
     """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first.
 
