@@ -213,6 +213,10 @@ class Kubectl:
         deployment = self.get(Deployment, "curve-csi-controller")
         return None if deployment is None else deployment.spec.template
 
+    def connect_to_curve(self) -> Curve:
+        """Return a function that runs `curve` as an administrator. Raises Unavailable if no CSI controller runs."""
+        return self.in_controller(self.list_driver_pods())
+
     def in_controller(self, pods: Sequence[Pod]) -> Curve:
         """Return a function that runs `curve` in a CSI controller among `pods`. Raises Unavailable if none runs."""
         container = self.choose_container(pods)

@@ -374,7 +374,19 @@ def _list_claims(user: Kubectl) -> dict[str, PersistentVolumeClaim]:
     return {each.name: each for each in user.list(PersistentVolumeClaim)}
 
 
-def create(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore]) -> None:
+def _list_own_helpers(found: Findings, request: Request) -> set[str] | None:
+    """Return the names of the helpers that a command may delete, or None for all of its namespaces.
+
+    Commands for different PVCs of a namespace may run at the same time, as the dashboard's do. One must not delete the
+    helper that another has just created, and to which no PVC refers yet.
+    """
+    if not request.names:
+        return None
+    own = [each for each in found.sources if each.name in request.names]
+    return {restore_sources.helper_name(each, request.to or each.namespace) for each in own}
+
+
+def create(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore], helpers: set[str] | None) -> None:
     """Create the missing namespaces and PVCs. The failure of one PVC does not affect the others."""
     planned = [each for each in restores if each.result == "planned"]
     for each in planned:
@@ -384,7 +396,7 @@ def create(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore]) -> None:
     for user in clients.values():
         user.ensure_namespace()
         # An earlier attempt may have left objects that are bound to a VolumeSnapshot that no longer exists.
-        restore_steps.delete_helpers(user)
+        restore_steps.delete_helpers(user, helpers)
     for each in planned:
         try:
             _start(clients[each.namespace], curve, each)
@@ -485,14 +497,14 @@ def choose_node(user: Kubectl, storage_class: StorageClass) -> str:
     return next((each.name for each in nodes if each.is_ready), "")
 
 
-def _clean_up(user: Kubectl, results: Mapping[str, str]) -> None:
+def _clean_up(user: Kubectl, results: Mapping[str, str], helpers: set[str] | None) -> None:
     """Finish what this command or an interrupted one has left in a namespace. `results` is by the name of the PVC."""
     for claim in user.list(PersistentVolumeClaim):
         if recreate.needs_handover(claim):
             recreate.hand_over(user, claim.name)
         if results.get(claim.name) == "restored":
             restore_steps.restore_policy(user, claim)
-    restore_steps.delete_helpers(user)
+    restore_steps.delete_helpers(user, helpers)
 
 
 def run(
@@ -506,10 +518,12 @@ def run(
     check_encryption(kubectl, curve, restores)
     mark_local(curve, restores)
     if not dry_run:
-        create(kubectl, curve, restores)
+        helpers = _list_own_helpers(found, request)
+        create(kubectl, curve, restores, helpers)
         wait(kubectl, restores, seconds)
         for user in _clients(kubectl, restores).values():
-            _clean_up(user, {each.source.name: each.result for each in restores if each.namespace == user.namespace})
+            results = {each.source.name: each.result for each in restores if each.namespace == user.namespace}
+            _clean_up(user, results, helpers)
     return restores
 
 
@@ -547,6 +561,7 @@ def _describe(source: Source, namespace: str) -> dict[str, Any]:
         "taken": format_time(source.taken),
         "age_seconds": int(_age_of(source)),
         "size": source.size,
+        "replaced": source.is_replaced,
     }
 
 
@@ -607,7 +622,7 @@ def restore_claims(
         sources=sources or (),
         replace=replace,
     )
-    curve = kubectl.in_controller(kubectl.list_driver_pods())
+    curve = kubectl.connect_to_curve()
     drivers = find_installed_drivers(kubectl)
     if list_all:
         found = restore_search.search(kubectl, curve, drivers, request.namespace, request.kinds)

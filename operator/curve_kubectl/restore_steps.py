@@ -58,16 +58,17 @@ def create_helpers(user: Kubectl, source: Source, driver: str, size: str) -> Non
     user.call(lambda kube: kube.patch(VolumeSnapshot, name, user.namespace, status, subresource="status"))
 
 
-def delete_helpers(user: Kubectl) -> None:
+def delete_helpers(user: Kubectl, only: set[str] | None) -> None:
     """Delete the VolumeSnapshots and contents that restores into a namespace have created and no longer need.
 
-    Those that an unbound PVC still refers to are kept, and so are the snapshots and backups themselves.
+    Those that an unbound PVC still refers to are kept, and so are the snapshots and backups themselves. `only`
+    limits the deletion to these names.
     """
     restored = selectors.match_labels({RESTORED_LABEL: user.namespace})
     for kind in (VolumeSnapshot, VolumeSnapshotContent):
         found = user.list_optional(kind, user.namespace, labels=restored)
         needed = {data_source_of(each) for each in user.list(PersistentVolumeClaim) if each.status.phase != "Bound"}
-        unused = sorted({each.name for each in found} - needed)
+        unused = sorted({each.name for each in found if only is None or each.name in only} - needed)
         for name in unused:
             user.delete(kind, name)
         for name in unused:

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
 from curve_storage.clock import ManualClock
-from curve_storage.dashboard.backend import Action, ActionKind, Backend, Scope, User
+from curve_storage.dashboard.backend import (
+    Action,
+    ActionKind,
+    Backend,
+    RestoreRun,
+    RestoreSource,
+    Scope,
+    SourceListing,
+    User,
+)
 from curve_storage.diagnosis import kube, model
 from curve_storage.errors import CurveError, Unauthenticated
 from curve_storage.units import GiB
@@ -73,7 +82,8 @@ class Environment:
         self.state: model.ClusterState | CurveError = two_tenants(suffix)
         self.scopes = {"admin": Scope(cluster=True), "tenant": Scope(namespaces=frozenset({"shop"})), "nobody": Scope()}
         self.done: list[Action] = []
-        self.backend = Backend("curve", self.collect, self, self)
+        self.runs: list[RestoreRun] = []
+        self.backend = Backend("curve", self.collect, self, self, recovery=self)
 
     async def collect(self) -> model.ClusterState:
         if isinstance(self.state, CurveError):
@@ -90,6 +100,17 @@ class Environment:
 
     def format_command(self, action: Action, state: model.ClusterState) -> str:
         return f"the command for {action.target}"
+
+    def get_listing(self) -> SourceListing:
+        """Return a backup of each PVC, and three sources of a deleted one."""
+        volumes = self.state.volumes if isinstance(self.state, model.ClusterState) else []
+        sources = [RestoreSource(each.name, "backup/nightly", 1, GiB) for each in volumes if each.claim]
+        for time, reference in enumerate(("backup/old", "trash/new", "retained/replaced")):
+            sources.append(RestoreSource("shop/secret-deleted", reference, time, GiB, "replaced" in reference))
+        return SourceListing(self.clock.wall(), sources)
+
+    async def check(self, user: User, action: Action, state: model.ClusterState) -> Sequence[str]:
+        return [f"a warning on {action.source}"] if action.source else []
 
     async def run(self, user: User, action: Action, state: model.ClusterState) -> None:
         self.done.append(action)

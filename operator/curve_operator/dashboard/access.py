@@ -89,8 +89,9 @@ class KubernetesAccess:
     async def require(self, user: User, permission: Permission) -> None:
         """Raise PermissionDenied unless the user has the permission."""
         if not await self._is_allowed(user, permission):
+            place = f" in the namespace {permission.namespace}" if permission.namespace else ""
             raise PermissionDenied(
-                f"{user.name} may not {permission.verb} {permission.resource} in the namespace {permission.namespace}",
+                f"{user.name} may not {permission.verb} {permission.resource}{place}",
                 todo="Sign in as a user who has this permission",
             )
 

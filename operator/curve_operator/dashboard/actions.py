@@ -10,7 +10,7 @@ import json
 import shlex
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from curve_kube.client import KubeClient
@@ -20,6 +20,7 @@ from curve_kube.objects.meta import KubeObject, Manifest
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_operator import names
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess, Permission
+from curve_operator.dashboard.recovery import CommandRecovery, format_command
 from curve_operator.status.events import EventText
 from curve_operator.status.publisher import StatusPublisher
 from curve_storage.dashboard.backend import Action, ActionKind, User
@@ -48,19 +49,31 @@ class KubernetesActions:
 
     kinds = frozenset(ActionKind)
 
-    def __init__(self, kube: KubeClient, access: KubernetesAccess, cluster: ClusterReference) -> None:
+    def __init__(
+        self, kube: KubeClient, access: KubernetesAccess, cluster: ClusterReference, recovery: CommandRecovery
+    ) -> None:
         self._kube = kube
         self._access = access
         self._cluster = cluster
+        self._recovery = recovery
         self._commands = CommandActions(None)
 
     def format_command(self, action: Action, state: ClusterState) -> str:
         return self._plan(action, state).command
 
-    async def run(self, user: User, action: Action, state: ClusterState) -> None:
-        change = self._plan(action, state)
+    async def check(self, user: User, action: Action, state: ClusterState) -> Sequence[str]:
+        if action.kind != ActionKind.RESTORE_DELETED:
+            return ()
+        await self._authorize(user, self._plan(action, state))
+        return await self._recovery.check(user, action)
+
+    async def _authorize(self, user: User, change: _Change) -> None:
         for permission in change.permissions:
             await self._access.require(user, permission)
+
+    async def run(self, user: User, action: Action, state: ClusterState) -> None:
+        change = self._plan(action, state)
+        await self._authorize(user, change)
         subject = await self._read_subject(_find_claim(action, state))
         await change.make(user)
         _log.info("carried out a user's action", user=user.name, command=change.command)
@@ -69,6 +82,8 @@ class KubernetesActions:
         await publisher.emit_event(subject, EventText("Normal", "DashboardAction", message))
 
     def _plan(self, action: Action, state: ClusterState) -> _Change:
+        if action.kind == ActionKind.RESTORE_DELETED:
+            return self._plan_deleted_claim(action)
         claim = _find_claim(action, state)
         cluster = self._cluster
         if claim is not None and action.kind == ActionKind.EXPAND:
@@ -128,6 +143,24 @@ class KubernetesActions:
             Permission("create", "", "persistentvolumeclaims", namespace),
             Permission("get", _SNAPSHOT_GROUP, "volumesnapshots", namespace, action.source),
         )
+
+    def _plan_deleted_claim(self, action: Action) -> _Change:
+        """Plan the restore of a deleted claim, for which the user must be allowed to create all that it may need."""
+        namespace = action.target.partition("/")[0]
+        permissions = (
+            self._cluster.permission("patch"),
+            Permission("create", "", "namespaces"),
+            Permission("create", "", "persistentvolumeclaims", namespace),
+            Permission("create", "", "persistentvolumes"),
+            Permission("patch", "", "persistentvolumes"),
+            Permission("create", _SNAPSHOT_GROUP, "volumesnapshots", namespace),
+            Permission("create", _SNAPSHOT_GROUP, "volumesnapshotcontents"),
+        )
+
+        async def start(user: User) -> None:
+            self._recovery.start(user, action)
+
+        return _Change(permissions, format_command(action), start)
 
     def _plan_creation(self, manifest: Manifest, *permissions: Permission) -> _Change:
         command = f"echo {shlex.quote(json.dumps(manifest))} | kubectl create -f -"

@@ -8,12 +8,15 @@ import signal
 import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
 
 from aiohttp import web
 
 from curve_operator import names
 from curve_operator.dashboard.access import ClusterReference, KubernetesAccess
 from curve_operator.dashboard.actions import KubernetesActions
+from curve_operator.dashboard.recovery import CommandRecovery, run_command
 from curve_operator.dashboard.source import StateSource
 from curve_operator.kube.connection import connect
 from curve_storage.client.config import load_client_config
@@ -31,8 +34,13 @@ async def build_app(cluster: ClusterReference, *, actions: bool) -> web.Applicat
     source = StateSource(kube, cluster.namespace, config)
     access = KubernetesAccess(kube, cluster)
     stack.push_async_callback(source.close)
-    runner = KubernetesActions(kube, access, cluster) if actions else None
-    app = create_app(Backend(cluster.name, source.collect, access, runner))
+    backend = Backend(cluster.name, source.collect, access)
+    # Even the search for deleted PVCs needs the administrator's certificate, to read the trash of a file system.
+    if actions:
+        recovery = CommandRecovery(partial(run_command, cluster.namespace))
+        stack.push_async_callback(recovery.close)
+        backend = replace(backend, actions=KubernetesActions(kube, access, cluster, recovery), recovery=recovery)
+    app = create_app(backend)
     app.on_cleanup.append(lambda _: stack.aclose())
     return app
 

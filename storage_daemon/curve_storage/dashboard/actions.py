@@ -65,15 +65,21 @@ class Form:
 
     def parse(self, values: Mapping[str, str]) -> Action:
         """Return the action that the submitted values describe, or raise InvalidArgument."""
+        if self.kind == ActionKind.RESTORE_DELETED:
+            return Action(self.kind, self.target, source=self._parse_source(values))
         if self.kind in _CREATING:
             if not _NAME.fullmatch(name := values.get("name", "")):
                 raise InvalidArgument("the name is not valid", todo="Use up to 63 lowercase letters, digits and dashes")
-            source = values.get("source", "") if self.kind == ActionKind.RESTORE else ""
-            if any(source not in each.choices for each in self.fields if each.name == "source"):
-                raise NotFound("the PVC has no such snapshot or backup", todo="Choose one from the list")
+            source = self._parse_source(values) if self.kind == ActionKind.RESTORE else ""
             return Action(self.kind, self.target, name, source=source)
         numbers = {each.name: each.parse_number(values.get(each.name, "")) for each in self.fields}
         return Action(self.kind, self.target, numbers=numbers)
+
+    def _parse_source(self, values: Mapping[str, str]) -> str:
+        source = values.get("source", "")
+        if not any(source in each.choices for each in self.fields):
+            raise NotFound("the PVC has no such snapshot or backup", todo="Choose one from the list")
+        return source
 
 
 def create_form(kind: ActionKind, target: str, view: View) -> Form:
@@ -81,6 +87,8 @@ def create_form(kind: ActionKind, target: str, view: View) -> Form:
     if kind in (ActionKind.EXPAND, ActionKind.LIMIT, *_CREATING):
         return _create_claim_form(kind, view.find_claim(target), view.state)
     view.require_cluster()
+    if kind == ActionKind.RESTORE_DELETED:
+        return _create_deleted_claim_form(target, view)
     if kind == ActionKind.BACK_UP_METADATA:
         return Form(
             kind,
@@ -104,6 +112,23 @@ def create_form(kind: ActionKind, target: str, view: View) -> Form:
         raise FailedPrecondition(f"cannot drain {disk}: {impact.obstacle}", todo="Add a disk first")
     effect = f"About {format_size(impact.bytes_to_copy)} is copied to other disks while all PVCs stay in use."
     return Form(kind, target, f"Drain {disk}", f"{effect} The empty disk is then retired permanently.")
+
+
+def _create_deleted_claim_form(target: str, view: View) -> Form:
+    sources = view.recovery.get_listing().group_by_claim().get(target) if view.recovery else None
+    if not sources:
+        raise NotFound("no source of this PVC is known", todo="Choose a PVC on the page Restore")
+    choices = {
+        each.reference: f"{format_duration(view.state.time - each.time)} ago: {each.reference}"
+        + (" (set aside by a replacement)" if each.is_replaced else "")
+        for each in sources
+    }
+    effect = (
+        "The PVC is created again with its name, labels and StorageClass, and so is its namespace if that is missing. "
+        "Everyone who can use that namespace gets the data. An existing PVC is never replaced."
+    )
+    source = Field("source", "Source", sources[0].reference, choices=choices)
+    return Form(ActionKind.RESTORE_DELETED, target, f"Restore {target}", effect, (source,))
 
 
 def _create_claim_form(kind: ActionKind, volume: Volume, state: ClusterState) -> Form:

@@ -5,7 +5,7 @@ All methods report expected failures as CurveError, which the dashboard shows to
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Protocol
@@ -62,6 +62,8 @@ class ActionKind(StrEnum):
     """Start a backup of a claim, and call it `name`."""
     RESTORE = "restore"
     """Create the claim `name` next to a claim, from its `RestorePoint` with the reference `source`."""
+    RESTORE_DELETED = "restore-deleted"
+    """Create a deleted claim again, from its `RestoreSource` with the reference `source`."""
     DRAIN = "drain"
     """Move all replicas off a disk."""
     CANCEL_DRAIN = "cancel-drain"
@@ -97,6 +99,63 @@ class Actions(Protocol):
     async def run(self, user: User, action: Action, state: ClusterState) -> None:
         """Carry out the action, or raise PermissionDenied if the user lacks the right to it."""
 
+    async def check(self, user: User, action: Action, state: ClusterState) -> Sequence[str]:
+        """Return the warnings that the confirmation shows. This may already raise what `run` would."""
+
+
+@dataclass(frozen=True)
+class RestoreSource:
+    """The data that the claim NAMESPACE/NAME had at `time`.
+
+    Attributes:
+        reference: KIND/NAME, where the kind is "trash", "retained", "snapshot" or "backup".
+        is_replaced: Whether it is a volume that was replaced on purpose, and so is not suggested.
+    """
+
+    claim: str
+    reference: str
+    time: float
+    size: int
+    is_replaced: bool = False
+
+
+@dataclass(frozen=True)
+class SourceListing:
+    """The result of a search for sources, oldest first. `time` is 0 before the first search, and after an `error`."""
+
+    time: float = 0.0
+    sources: Sequence[RestoreSource] = ()
+    warnings: Sequence[str] = ()
+    error: str = ""
+
+    def group_by_claim(self) -> dict[str, list[RestoreSource]]:
+        """Return the sources of each claim, with the one to suggest first."""
+        grouped: dict[str, list[RestoreSource]] = {}
+        for each in sorted(reversed(self.sources), key=lambda source: source.is_replaced):
+            grouped.setdefault(each.claim, []).append(each)
+        return grouped
+
+
+@dataclass(frozen=True)
+class RestoreRun:
+    """A restore that a user has started. `result` is that of `kubectl curve restore`, or "" while it is running."""
+
+    claim: str
+    source: str
+    started: float
+    result: str = ""
+    detail: str = ""
+
+
+class Recovery(Protocol):
+    """Knows the claims that can be restored, including deleted ones."""
+
+    runs: list[RestoreRun]
+    """The running restores, followed by the latest ones that have ended."""
+
+    def get_listing(self) -> SourceListing:
+        """Return the result of the last search, and start another in the background if that is due."""
+
 
 @dataclass(frozen=True)
 class Backend:
@@ -106,6 +165,7 @@ class Backend:
         name: The name of the cluster.
         collect: Returns the current state, within a few seconds even if parts of the cluster do not answer.
         actions: None makes the dashboard read-only.
+        recovery: None if the dashboard cannot find deleted claims.
         secure_cookie: Whether the session cookie is restricted to HTTPS and to localhost.
     """
 
@@ -114,3 +174,4 @@ class Backend:
     access: Access
     actions: Actions | None = None
     secure_cookie: bool = True
+    recovery: Recovery | None = None

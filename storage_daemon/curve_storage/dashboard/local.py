@@ -7,7 +7,7 @@ import os
 import secrets
 import shlex
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from curve_storage.dashboard.backend import Action, ActionKind, Scope, User
@@ -38,13 +38,16 @@ class TokenAccess:
 class CommandActions:
     """Carries out an action by running the `curve` command that its confirmation shows."""
 
-    kinds = frozenset(ActionKind)
+    kinds = frozenset(ActionKind) - {ActionKind.RESTORE_DELETED}
 
     def __init__(self, config: Path | None) -> None:
         self._options = ["--config", str(config)] if config else []
 
     def format_command(self, action: Action, state: ClusterState) -> str:
         return shlex.join(["curve", *_arguments(action, state), *self._options])
+
+    async def check(self, user: User, action: Action, state: ClusterState) -> Sequence[str]:
+        return ()
 
     async def run(self, user: User, action: Action, state: ClusterState) -> None:
         command = [sys.executable, "-m", "curve_storage.cli.main", *_arguments(action, state), *self._options]
@@ -88,3 +91,5 @@ def _arguments(action: Action, state: ClusterState) -> list[str]:
             return ["metadata", "backup"]
         case ActionKind.RECOVER:
             return ["volume", "recover", target]
+        case ActionKind.RESTORE_DELETED:
+            raise FailedPrecondition("cannot restore a PVC without Kubernetes", todo="Recover its volume instead")

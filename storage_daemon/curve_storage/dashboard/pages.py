@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from curve_storage.dashboard.activity import describe_event
+from curve_storage.dashboard.backend import SourceListing
 from curve_storage.dashboard.history import RANGES, History, forecast
 from curve_storage.dashboard.monitor import CHARTED
 from curve_storage.dashboard.view import View
@@ -35,6 +36,7 @@ from curve_storage.model.holder import ObjectServerHolder
 PAGE_SIZE = 50
 BUSIEST_CLAIMS = 5
 RESTORE_POINTS = 10
+SOURCE_WARNINGS = 10
 
 Query = Mapping[str, str]
 Data = dict[str, Any]
@@ -270,12 +272,33 @@ def _protection(view: View, query: Query) -> Data:
         "claims": shown,
         "is_complete": not (view.outage or find_listing_gap(state)),
         "changeable": [volume.name for volume in state.volumes if volume.name in names and _is_changeable(volume)],
+        "can_restore_deleted": view.recovery is not None,
         "trash": _paginate(sorted(state.trash, key=lambda volume: -volume.deleted), query, "trash"),
         "replications": _paginate(list_replications(state), query, "replications"),
         "has_backup_store": state.unknown.get("backups") != NO_BACKUP_STORE,
         "metadata_backup": max(state.values("curve_metadata_backup_last_success_timestamp_seconds"), default=None),
         "scrub": min(state.values("curve_scrub_last_completed_timestamp_seconds"), default=None),
         "certificate_expiry": min(state.values("curve_certificate_expiry_timestamp_seconds"), default=None),
+    }
+
+
+def _restore(view: View, query: Query) -> Data:
+    listing = view.recovery.get_listing() if view.recovery else SourceListing()
+    text = query.get("q", "").strip().lower()
+    existing = {each.key for each in view.kubernetes.claims}
+    absent = "unknown" if "claims" in view.kubernetes.unknown else "deleted"
+    rows = [
+        {"name": name, "state": "exists" if name in existing else absent, "newest": found[0], "sources": len(found)}
+        for name, found in sorted(listing.group_by_claim().items(), key=lambda item: (item[0] in existing, item[0]))
+        if text in name.lower()
+    ]
+    return {
+        "is_enabled": view.recovery is not None,
+        "searched_at": listing.time or None,
+        "error": listing.error,
+        "warnings": listing.warnings[:SOURCE_WARNINGS],
+        "claims": _paginate(rows, query),
+        "runs": view.recovery.runs if view.recovery else [],
     }
 
 
@@ -299,6 +322,7 @@ PAGES = (
     Page("impact", "Impact", _impact, needs_cluster=True, parent="nodes"),
     Page("filesystems", "File systems", _filesystems, needs_cluster=True),
     Page("protection", "Protection", _protection),
+    Page("restore", "Restore", _restore, needs_cluster=True, parent="protection"),
     Page("databases", "Databases", _databases),
     Page("activity", "Activity", _activity),
 )

@@ -200,7 +200,7 @@ class _Handlers:
         await self._monitor.note_viewer()
         # Each iteration of the event loop renders at most one page for a tenant, however many streams it has open.
         await self._views.pause(viewer.user.tenant, 0)
-        return create_view(self._monitor, viewer.scope)
+        return create_view(self._monitor, viewer.scope, self._backend.recovery)
 
     @web.middleware
     async def guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -330,17 +330,20 @@ class _Handlers:
         is_post = request.method == "POST"
         values = await _read_form(request) if is_post else dict(request.query)
         form = actions.create_form(ActionKind(kind), values.get("target", ""), view)
-        respond = partial(self._respond, request, "action", form=form, values=values, command="", error=None)
+        respond = partial(
+            self._respond, request, "action", form=form, values=values, command="", warnings=(), error=None
+        )
         if form.fields and not is_post:
             return respond()
+        user = request[_VIEWER].user
         try:
             action = form.parse(values)
             command = runner.format_command(action, self._monitor.state)
             if not (is_post and values.get("confirmed")):
-                return respond(command=command)
-            await runner.run(request[_VIEWER].user, action, self._monitor.state)
+                return respond(command=command, warnings=await runner.check(user, action, self._monitor.state))
+            await runner.run(user, action, self._monitor.state)
         except CurveError as error:
             return respond(_status_of(error), error=error)
-        detail = f"Requested by {request[_VIEWER].user.name}: `{command}`"
+        detail = f"Requested by {user.name}: `{command}`"
         self._monitor.activity.append(Entry(self._clock.wall(), "good", form.title, detail, form.namespace))
-        return _redirect("/activity")
+        return _redirect("/restore" if action.kind == ActionKind.RESTORE_DELETED else "/activity")

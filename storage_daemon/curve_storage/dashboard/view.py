@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from curve_storage.dashboard.activity import Entry
-from curve_storage.dashboard.backend import Scope
+from curve_storage.dashboard.backend import Recovery, Scope
 from curve_storage.dashboard.history import History
 from curve_storage.dashboard.monitor import Monitor
 from curve_storage.diagnosis.catalog import restrict
@@ -37,6 +37,7 @@ class View:
 
     `causes` are the `findings` grouped by root cause. `cluster` is None for a tenant, who sees only some namespaces.
     While the cluster does not answer, `state` keeps the last known lists (`Monitor.shown`), and `outage` says why.
+    A tenant has no `recovery`, because a deleted PVC may be that of an earlier tenant of the namespace.
     """
 
     state: ClusterState
@@ -49,6 +50,7 @@ class View:
     explain: Callable[[str], Explanation]
     get_protection: Callable[[], list[Protection]]
     cluster: Monitor | None
+    recovery: Recovery | None = None
 
     @property
     def kubernetes(self) -> Kubernetes:
@@ -70,7 +72,7 @@ class View:
         raise NotFound("there is no such PVC", todo="It may have been deleted, or you may not have access to it")
 
 
-def create_view(monitor: Monitor, scope: Scope) -> View:
+def create_view(monitor: Monitor, scope: Scope, recovery: Recovery | None = None) -> View:
     """Return what a user may see: everything, or only what concerns the PVCs in their namespaces."""
     if scope.cluster:
         return View(
@@ -84,6 +86,7 @@ def create_view(monitor: Monitor, scope: Scope) -> View:
             explain=partial(explain, monitor.state, before=monitor.before, rates=monitor.rates),
             get_protection=monitor.get_protection,
             cluster=monitor,
+            recovery=recovery,
         )
     # The empty namespace marks what belongs to the cluster as a whole, so no tenant may have it.
     namespaces = scope.namespaces - {""}

@@ -75,7 +75,7 @@ async def check_page(page: Page) -> None:
 @pytest.mark.usefixtures("files_and_snapshot")
 async def test_every_page_shows_the_playground_and_is_accessible(link: str) -> None:
     texts = {"nodes": "IOPS", "impact": "Disk 1", "filesystems": "browsed", "databases": "No databases yet"}
-    texts["activity"] = "Recent changes"
+    texts |= {"activity": "Recent changes", "restore": "cannot restore deleted PVCs"}
     async with signed_in(link) as page:
         for name, address in page_addresses(VOLUME).items():
             await page.goto(address)

@@ -300,6 +300,31 @@ async def test_claim_is_restored_only_from_its_own_ready_snapshots(dashboard: Da
     assert await dashboard.act("tenant", "restore", **form, source="shop-text") == 409
 
 
+async def test_only_an_administrator_restores_a_deleted_claim_and_only_from_its_own_sources(
+    dashboard: Dashboard,
+) -> None:
+    target = "shop/secret-deleted"
+    rows = (await dashboard.json("admin", "restore"))["claims"]["rows"]
+    assert [(row["name"], row["state"], row["newest"]["reference"]) for row in rows] == [
+        (target, "deleted", "trash/new"),
+        ("secret/data", "exists", "backup/nightly"),
+        ("shop/data", "exists", "backup/nightly"),
+    ]
+    form = (await dashboard.get("admin", "/actions/restore-deleted", target=target))[1]
+    assert re.search(r"selected>[\d,]+ \w+ ago: trash/new", form)
+    for user, fields, status in (
+        ("tenant", {}, 403),
+        ("admin", {"source": "backup/nightly"}, 404),
+        ("admin", {"target": "shop/--replace"}, 404),
+        ("admin", {"confirmed": ""}, 200),
+        ("admin", {}, 303),
+    ):
+        assert not dashboard.done
+        values = {"target": target, "source": "backup/old"} | fields
+        assert await dashboard.act(user, "restore-deleted", **values) == status, fields
+    assert dashboard.done == [Action(ActionKind.RESTORE_DELETED, target, source="backup/old")]
+
+
 async def test_claims_are_searched_sorted_and_paginated(dashboard: Dashboard) -> None:
     dashboard.state.volumes += [Volume(path=f"/many{n}", size=n) for n in range(PAGE_SIZE + 2)]
     await dashboard.refresh()

@@ -25,11 +25,50 @@ rules:
 - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [create, get, patch]}
 - {apiGroups: [""], resources: [events], verbs: [create]}
 - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [create]}
+# For `kubectl curve restore`, which the dashboard runs to restore a deleted PVC. The policy below narrows these.
+- {apiGroups: [""], resources: [namespaces], verbs: [create, get]}
+- {apiGroups: [""], resources: [persistentvolumes], verbs: [create, get, patch]}
+- {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [delete, get]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots/status], verbs: [patch]}
+- {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [create, delete, get, list]}
 {{- end }}
 {{- include "curve.boundRole" (merge (dict "kind" "Role" "name" $name "namespace" .Release.Namespace) $holder) }}
 rules:
 - {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
 - {apiGroups: [operator.curve.io], resources: [curvereplications], verbs: [list]}
+{{- if (.Values.cluster.spec.dashboard.actions).enabled }}
+- {apiGroups: [apps], resources: [deployments], resourceNames: [curve-csi-controller], verbs: [get]}
+{{- $drivers := include "curve.csi.drivers" . | fromYaml | values | sortAlpha | toJson }}
+{{- include "curve.boundPolicy" (dict "root" . "part" "cluster" "name" (printf "%s-%s-restores" .Release.Namespace $name)) }}
+# Without this, a compromised dashboard could create a PersistentVolume for a node's directory, or delete any snapshot.
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [persistentvolumes]}
+    - {apiGroups: [snapshot.storage.k8s.io], apiVersions: [v1], operations: [CREATE, DELETE], resources: [volumesnapshotcontents]}
+    - {apiGroups: [snapshot.storage.k8s.io], apiVersions: [v1], operations: [UPDATE, DELETE], resources: [volumesnapshots, volumesnapshots/status]}
+  matchConditions:
+  - name: by-the-dashboard
+    expression: request.userInfo.username == {{ printf "system:serviceaccount:%s:%s" .Release.Namespace $name | squote }}
+  variables:
+  - name: subject
+    expression: "oldObject == null ? object : oldObject"
+  validations:
+  - expression: >-
+      request.resource.resource != 'persistentvolumes'
+      || (object.spec.?csi.?driver.orValue('') in {{ $drivers }} && !object.spec.csi.exists(key, key.endsWith('SecretRef')))
+    message: the dashboard may write only PersistentVolumes of Curve's drivers that name no Secret
+  - expression: >-
+      request.resource.resource == 'persistentvolumes'
+      || 'csi.curve.io/restored' in variables.subject.metadata.?labels.orValue({})
+    message: the dashboard may change only the snapshot objects that a restore has created
+  - expression: >-
+      request.resource.resource != 'volumesnapshotcontents'
+      || (variables.subject.spec.driver in {{ $drivers }} && variables.subject.spec.deletionPolicy == 'Retain')
+    message: the dashboard may write only VolumeSnapshotContents of Curve's drivers with the policy Retain
+{{- end }}
 {{- include "curve.boundRole" (merge (dict "kind" "ClusterRole" "name" (printf "%s.%s" .Release.Namespace $viewer) "account" $viewer) $holder) }}
 # What a user needs to see all pages. `kubectl curve dashboard` signs in as an account that has only this.
 rules:
