@@ -45,7 +45,10 @@ class FormerCluster:
 
 @dataclass(frozen=True, slots=True)
 class ClaimBackup:
-    """A complete backup of a PVC. `volume_mode` and `namespace_uid` are empty unless a VolumeSnapshot has made it."""
+    """A backup of a PVC that is complete, or was until it `has_vanished` from the bucket.
+
+    `volume_mode` and `namespace_uid` are empty unless a VolumeSnapshot has made it.
+    """
 
     id: str
     claim: str
@@ -54,6 +57,7 @@ class ClaimBackup:
     is_shared: bool
     is_encrypted: bool
     has_lost_blocks: bool
+    has_vanished: bool
     volume_mode: str
     namespace_uid: str
 
@@ -107,7 +111,8 @@ class Catalog:
     def add(self, backup: pb.Backup) -> None:
         if backup.state == pb.STATE_FAILED and not backup.name:
             self._unreadable[series_of(backup.id)] = pb.Backup(id=backup.id, error=backup.error)
-        if backup.state != pb.STATE_DONE:
+        has_vanished = backup.state == pb.STATE_FAILED and bool(backup.name) and backup.error.code == Corruption.code
+        if backup.state != pb.STATE_DONE and not has_vanished:
             return
         self._readable_series.add(series_of(backup.id))
         self._clusters[backup.cluster_id] = max(backup.created_ms, self._clusters.get(backup.cluster_id, 0))
@@ -123,6 +128,7 @@ class Catalog:
             is_shared=bool(backup.filesystem),
             is_encrypted=backup.source_encrypted,
             has_lost_blocks=bool(backup.lost_ranges),
+            has_vanished=has_vanished,
             volume_mode=_parse_volume_mode(backup.labels.get(MANIFEST_LABEL, "")),
             namespace_uid=backup.labels.get(NAMESPACE_UID_LABEL, ""),
         )
@@ -151,6 +157,11 @@ class Catalog:
         if not history:
             self._check_may_be_empty(claim)
             return None
+        if history[-1].has_vanished:
+            raise FailedPrecondition(
+                f"its newest backup, {history[-1]}, has vanished from the bucket",
+                todo=f"Put its index back, or accept the loss by deleting it. {describe_choices(claim)}",
+            )
         if history[-1].has_lost_blocks:
             raise FailedPrecondition(
                 f"its newest backup, {history[-1]}, lacks blocks that could not be read from the volume",
@@ -161,7 +172,7 @@ class Catalog:
     def find(self, claim: str, backup_id: str) -> ClaimBackup:
         """Return the backup that a tenant has chosen. Raises FailedPrecondition unless it is one of this PVC."""
         for each in self._list_history(claim):
-            if each.id == backup_id:
+            if each.id == backup_id and not each.has_vanished:
                 return each
         raise FailedPrecondition(
             f"its annotation {RESTORE_FROM} names no readable backup that cluster {self._former} has made of it",

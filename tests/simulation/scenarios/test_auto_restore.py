@@ -35,6 +35,7 @@ from curve_storage.crypto.keyring import Keyring
 from curve_storage.errors import Aborted, FailedPrecondition, Unavailable
 from curve_storage.model.backup_series import series_of
 from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.snapshotclone.maintenance.missing_backups import check_backups
 from curve_storage.snapshotclone.tasks.namespace_limit import EXCESS_SECONDS
 from curve_storage.telemetry.claims import CLAIM_LABEL, MANIFEST_LABEL, NAMESPACE_LABEL, NO_BACKUP, RESTORE_FROM
 from curve_storage.units import GiB, MiB
@@ -82,7 +83,7 @@ class Former:
 
 
 @cache
-def back_up_block_volume(*, encrypted: bool = False) -> Former:
+def back_up_block_volume(*, encrypted: bool = False, vanished: int = 0) -> Former:
     former = Former(is_shared=False)
 
     async def scenario(admin: Administrator) -> None:
@@ -92,6 +93,11 @@ def back_up_block_volume(*, encrypted: bool = False) -> Former:
             await admin.write("/v", contents)
             request = backups_pb2.CreateBackupRequest(volume=mds_pb2.VolumeRef(path="/v"), name=contents, labels=LABELS)
             await former.record(service, (await service.manager.create_backup(request)).id, contents)
+        if vanished:
+            for each in former.backups[-vanished:]:
+                del service.store.objects[f"index/{each}"]
+            await check_backups(service.manager.context)
+            former.objects = dict(service.store.objects)
 
     administrator.run_scenario(scenario, encrypted=encrypted, seed=FORMER_SEED)
     return former
@@ -326,6 +332,23 @@ def test_damaged_backup_keeps_the_claim_waiting_until_it_names_another(former: F
         assert not await new.list_volumes()
         claim["metadata"]["annotations"] = {RESTORE_FROM: older}
         assert await new.provision(claim) == former.contents[0]
+
+    run(former, scenario)
+
+
+@pytest.mark.parametrize(("vanished", "remaining"), [(1, "aaaa"), (2, None)])
+def test_vanished_backup_keeps_the_claim_waiting_until_it_is_deleted(vanished: int, remaining: str | None) -> None:
+    former = back_up_block_volume(vanished=vanished)
+
+    async def scenario(new: NewCluster) -> None:
+        claim = new.add_claim()
+        with pytest.raises(FailedPrecondition, match=f"{former.backups[-1]}.*has vanished"):
+            await new.create_volume(claim)
+        assert not await new.list_volumes()
+        if remaining:
+            await new.service.delete(former.backups[-1])
+            await asyncio.sleep(REUSE_SECONDS)
+            assert await new.provision(claim) == remaining
 
     run(former, scenario)
 

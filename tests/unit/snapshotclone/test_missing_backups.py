@@ -86,6 +86,28 @@ async def test_collector_of_another_cluster_keeps_the_data_of_vanished_backups(e
         assert not service.bucket.names("/pack-")
 
 
+@pytest.mark.parametrize("ending", ["put back", "deleted"])
+async def test_successor_of_a_cluster_lists_its_vanished_backups(ending: str) -> None:
+    service = Service()
+    first, second = await two_backups(service, Volume())
+    index = service.bucket.objects.pop(f"index/{second.id}")
+    await check_backups(service.context)
+    successor = Service(service.bucket, cluster_id="successor")
+
+    async def list_all() -> dict[str, pb.State.ValueType]:
+        backups, _ = await catalog_of(successor).list_page(lambda header: True, with_reported=True)
+        return {each.id: each.state for each in backups}
+
+    assert await list_all() == {first.id: pb.STATE_DONE, second.id: pb.STATE_FAILED}
+    assert (await catalog_of(successor).find(second.id)).created_ms == second.created_ms
+    if ending == "put back":
+        service.bucket.objects[f"index/{second.id}"] = index
+        assert await list_all() == dict.fromkeys((first.id, second.id), pb.STATE_DONE)
+    else:
+        await successor.delete(second)
+        assert await list_all() == {first.id: pb.STATE_DONE} and not service.bucket.names("vanished/")
+
+
 async def test_deleting_a_vanished_backup_accepts_its_loss() -> None:
     service = Service()
     first, second = await two_backups(service, Volume())

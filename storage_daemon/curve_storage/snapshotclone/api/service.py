@@ -71,7 +71,11 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
             # An unreadable backup has no name, and may have any labels.
             return path in ("", header.volume_path) and (has_labels or not header.name)
 
-        backups, more = await catalog.list_page(wanted, after=request.start_after, name=request.name)
+        # A lookup by name or path is frequent, and concerns a volume of this cluster.
+        is_survey = not (path or request.name)
+        backups, more = await catalog.list_page(
+            wanted, after=request.start_after, name=request.name, with_reported=is_survey
+        )
         reply = pb.ListBackupsReply(more=more)
         size = 0
         for backup in backups:

@@ -5,6 +5,7 @@ every deletion leaves a *notice* there, which nobody can forge without the keyri
 an index nor a notice is *missing*. It counts as damage until its index is back, or until a user deletes it.
 
 Other clusters lack those records, and would take its data for unused. A daily *warning* in its series stops them.
+They would also take an older backup for the newest, so the store gets a *report* with the description of each.
 """
 
 from __future__ import annotations
@@ -49,6 +50,17 @@ async def check_backups(context: TermContext) -> None:
                 await context.records.set_missing(series, ids, int(context.clock.wall() * 1000))
             if ids:
                 report_damage(missing_error(repository.where, min(ids)))
+        if missing:
+            await _report_to_other_clusters(context)
+
+
+async def _report_to_other_clusters(context: TermContext) -> None:
+    """Store a report of each missing backup that has none. If the store refuses that, the next check tries again."""
+    with suppress(CurveError):
+        reported = await context.repository.list_vanished()
+        for header, _ in await context.records.list_missing():
+            if header.id not in reported:
+                await context.repository.report_vanished(header)
 
 
 async def warn_other_clusters(context: TermContext, series: str) -> None:

@@ -11,6 +11,7 @@ A *deposed* instance of the service is one that has lost its leadership. A backu
 - `index/ID`: the index of each complete backup.
 - `data-SERIES/`: the packs and checkpoints of one volume's backups, the markers of damaged packs, the *holds* of
   running restores (their copies of an index), the notices of deletions, and the collector's lists of unused objects.
+- `vanished/ID`: the description of a backup whose index the cluster that made it has found to be missing.
 - `probe/`: the objects with which the service tests the store.
 
 A *series* is the set of backups of one volume. A backup's ID is a UUID that consists of a random *uploader* part and
@@ -31,6 +32,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
+
+import msgspec
 
 from curve_storage.aio.pacing import batches, cooperatively
 from curve_storage.aio.repeat import note_progress
@@ -89,6 +92,7 @@ _PARALLEL_READS: Final = 32
 _MAX_GAP_BYTES: Final = 64 * KiB
 """Blobs of a pack that are at most this far apart are read with one request."""
 _USUAL_HEADER_BYTES: Final = 4 * KiB
+_MAX_REPORT_BYTES: Final = 1024 * KiB
 
 _damaged = metrics.counter(
     "curve_snapshotclone_damaged_objects_total", "Times that a backup object was found to be missing or damaged"
@@ -295,7 +299,7 @@ class Repository:
         for pause in _DELETE_PAUSES:
             cause = "the store reports success but keeps the object"
             try:
-                await self._limited(self._store.delete([f"index/{backup_id}"]))
+                await self._limited(self._store.delete([f"index/{backup_id}", f"vanished/{backup_id}"]))
             except Unavailable as error:
                 cause = error.what
             if not await self.has_index(backup_id):
@@ -325,6 +329,18 @@ class Repository:
             await self.read_sealed(format.series_of(backup_id), _notice_name(backup_id), KiB)
             return True
         return False
+
+    async def report_vanished(self, header: BackupHeader) -> None:
+        """Store the description of a backup that has lost its index, so that other clusters know of it."""
+        await self._write_sealed(f"vanished/{header.id}", msgspec.msgpack.encode(header))
+
+    async def list_vanished(self) -> set[str]:
+        """Return the IDs of the backups that were reported as vanished. Their indexes may be back by now."""
+        return set(filter(format.is_id, await self._list("vanished")))
+
+    async def read_vanished(self, backup_id: str) -> BackupHeader:
+        """Return the description that `report_vanished` has stored. Raise NotFound or one of UNREADABLE."""
+        return format.decode(await self._read_sealed(f"vanished/{backup_id}", _MAX_REPORT_BYTES), BackupHeader)
 
     # ---- Checkpoints
 
@@ -509,7 +525,9 @@ class Repository:
 
     async def write_sealed(self, series: str, name: str, message: bytes) -> None:
         """Store a message among a volume's backup objects, compressed and sealed to be valid only at this name."""
-        path = _path(series, name)
+        await self._write_sealed(_path(series, name), message)
+
+    async def _write_sealed(self, path: str, message: bytes) -> None:
         sealer = self.sealer
         await self._put(path, await asyncio.to_thread(lambda: sealer.seal(format.compress(message), path.encode())))
 
@@ -518,7 +536,10 @@ class Repository:
 
         It must have been stored by `write_sealed`. Raises NotFound or one of UNREADABLE.
         """
-        with self._naming(path := _path(series, name)):
+        return await self._read_sealed(_path(series, name), limit)
+
+    async def _read_sealed(self, path: str, limit: int) -> bytes:
+        with self._naming(path):
             data = await self._get(path, 0, limit)
             sealer = self.sealer
             return await asyncio.to_thread(lambda: format.decompress(sealer.unseal(data, path.encode())[0], limit))

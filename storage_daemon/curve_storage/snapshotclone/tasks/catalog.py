@@ -7,6 +7,7 @@ A backup's *description* (`BackupHeader`) is read from the store, and cached in 
 A *task* is the record of a long operation. The task that creates or deletes a backup has the backup's ID. A backup is
 *changing* while that task is running, has failed to create it, or has just deleted it. The task then determines the
 backup's state, whatever the store lists. A backup that has vanished from the store is listed as failed.
+For that of another cluster, this needs the report that it has left in the store (see `missing_backups`).
 """
 
 from __future__ import annotations
@@ -63,12 +64,20 @@ class Catalog:
         return backups
 
     async def list_page(
-        self, wanted: Filter, *, after: str = "", series: str = "", name: str = "", limit: int = 0
+        self,
+        wanted: Filter,
+        *,
+        after: str = "",
+        series: str = "",
+        name: str = "",
+        limit: int = 0,
+        with_reported: bool = False,
     ) -> tuple[list[pb.Backup], bool]:
         """Return one page of backups in order of ID, and whether more may follow.
 
         The page starts after the ID `after`, and has about `limit` backups, or BACKUPS_PER_PAGE by default.
         A backup's ID contains a short hash of its name, the *tag*, by which even an unreadable backup matches `name`.
+        `with_reported` adds the backups that other clusters have reported as vanished, which costs another listing.
         """
         tag = name_tag(name)
 
@@ -93,6 +102,9 @@ class Catalog:
         def is_on_page(key: str) -> bool:
             return after < key and (last is None or key <= last) and series in ("", format.series_of(key))
 
+        if with_reported:
+            reported = await within(_TIMEOUT_SECONDS, repository.list_vanished(), repository.where)
+            found |= await self._describe_reported(sorted(filter(is_on_page, reported)), matches)
         for header, _ in await self._list_missing():
             if is_on_page(header.id) and matches(header):
                 found[header.id] = self._describe_missing(header)
@@ -151,6 +163,7 @@ class Catalog:
                 reading = self._read_stored([reference], lambda header: True)
                 stored = await within(_TIMEOUT_SECONDS, reading, self._context.repository.where)
                 found = [describe_stored(key, each) for key, each in stored.items()]
+                found = found or list((await self._describe_reported([reference], lambda header: True)).values())
         elif "/" in path:
             found = [
                 each for each in await self.list_backups(name=name) if (each.volume_path, each.name) == (path, name)
@@ -188,6 +201,29 @@ class Catalog:
         changing = self._list_changing()
         known = self._context.repository.known
         return [(each, time_ms) for each, time_ms in missing if each.id not in known and each.id not in changing]
+
+    async def _describe_reported(self, ids: list[str], wanted: Filter) -> dict[str, pb.Backup]:
+        """Return those of these backups that were reported as vanished, and are neither back nor deleted."""
+        repository = self._context.repository
+        changing = self._list_changing()
+        remaining = (key for key in ids if key not in repository.known and key not in changing)
+        found: dict[str, pb.Backup] = {}
+
+        async def read() -> None:
+            for key in remaining:
+                try:
+                    header = await repository.read_vanished(key)
+                    backup = self._describe_missing(header)
+                except NotFound:
+                    continue
+                except UNREADABLE as error:
+                    header, backup = BackupHeader(id=key), describe_stored(key, error)
+                if wanted(header) and not await repository.has_deletion_notice(key):
+                    found[key] = backup
+
+        reading = gather_or_cancel(read() for _ in range(min(len(ids), _PARALLEL_READS)))
+        await within(_TIMEOUT_SECONDS, reading, repository.where)
+        return found
 
     def _describe_missing(self, header: BackupHeader) -> pb.Backup:
         error = TaskError.of(missing_error(self._context.repository.where, header.id))
