@@ -104,6 +104,8 @@ class Catalog:
         """The oldest backup for each UID of a namespace."""
         self._clusters: dict[str, int] = {}
         """When each cluster took its newest backup."""
+        self._backed_up: set[tuple[str, str]] = set()
+        """Each cluster with each PVC of which it has a backup."""
         self._readable_series: set[str] = set()
         self._unreadable: dict[str, pb.Backup] = {}
         """An unreadable backup of each series that has any."""
@@ -118,6 +120,8 @@ class Catalog:
         self._clusters[backup.cluster_id] = max(backup.created_ms, self._clusters.get(backup.cluster_id, 0))
         # In a backup that `curve backup create` has made, only the labels of the volume name the PVC.
         claim = backup.labels.get(CLAIM_LABEL) or backup.volume_labels.get(CLAIM_LABEL)
+        if claim:
+            self._backed_up.add((backup.cluster_id, claim))
         if backup.cluster_id != self._former.id or not claim:
             return
         found = ClaimBackup(
@@ -178,6 +182,14 @@ class Catalog:
             f"its annotation {RESTORE_FROM} names no readable backup that cluster {self._former} has made of it",
             todo=describe_choices(claim),
         )
+
+    def check_not_superseded(self, claim: str, present_cluster: str) -> None:
+        """Raise FailedPrecondition if the present cluster has backed up a PVC, so that the former's data is old."""
+        if (present_cluster, claim) in self._backed_up:
+            raise FailedPrecondition(
+                "an earlier PVC of this name has been restored, and has newer backups since",
+                todo=f"An administrator can restore its newest data with `kubectl curve restore`. {FOR_EMPTY_VOLUME}",
+            )
 
     def _list_history(self, claim: str) -> list[ClaimBackup]:
         """Return the backups of a PVC, oldest first, without those of an earlier namespace of the same name."""

@@ -28,7 +28,7 @@ from curve_csi.snapshots.handles import BACKUP_BY_UUID
 from curve_csi.spec.labels import claim_labels
 from curve_kube.client import KubeClient
 from curve_kube.objects.custom import CurveCluster
-from curve_kube.objects.meta import ObjectReference
+from curve_kube.objects.meta import HELM_RELEASE, ObjectReference
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
@@ -37,6 +37,8 @@ from curve_storage.units import format_time
 
 _REFUSALS = (AlreadyExists, FailedPrecondition, InvalidArgument, SourceNotFound)
 """The errors of CreateVolume after which no restore is under way."""
+_MAX_OWNERS = 4
+_MAX_UID_LENGTH = 36
 
 
 class AutoRestore:
@@ -111,9 +113,10 @@ class AutoRestore:
                     todo="Set that, or remove the annotation to get an empty volume",
                 )
             return await self._pass_on(request, context)
-        if record.value.has_used(str(former)) and not is_chosen_by_user:
+        earlier = None if is_chosen_by_user else record.value.find_delivered(str(former))
+        if earlier and not _is_reinstalled(claim, earlier):
             reason = f"an earlier PVC of this name has been restored from cluster {former}"
-        elif restore := await self._choose(request, claim, former):
+        elif restore := await self._choose(request, claim, former, is_repeated=earlier is not None):
             await record.store(request.name, restore)
             return await self._restore(request, context, record)
         else:
@@ -124,13 +127,20 @@ class AutoRestore:
         return response
 
     async def _choose(
-        self, request: csi.CreateVolumeRequest, claim: PersistentVolumeClaim, former: FormerCluster
+        self,
+        request: csi.CreateVolumeRequest,
+        claim: PersistentVolumeClaim,
+        former: FormerCluster,
+        *,
+        is_repeated: bool,
     ) -> Restore | None:
         """Choose the backup of a PVC, or return None if it certainly has none. Raises if the PVC must wait."""
         name = f"{claim.namespace}/{claim.name}"
         chosen_id = claim.metadata.annotations.get(RESTORE_FROM)
         try:
             backups = await self._listing.get_catalog(former)
+            if is_repeated:
+                backups.check_not_superseded(name, await self._backend.cluster_id())
             backup = backups.choose(name) if chosen_id is None else backups.find(name, chosen_id)
             if backup is None:
                 return None
@@ -172,7 +182,9 @@ class AutoRestore:
         response.volume.ClearField("content_source")
         # A PVC that was deleted while it was Pending has never had the data, so the next one of its name gets it.
         claim = await read_claim(self._kube, request)
-        await record.store(request.name, replace(restore, is_delivered=claim is not None and not claim.is_deleting))
+        is_delivered = claim is not None and not claim.is_deleting
+        owners = _list_owners(claim) if claim else ()
+        await record.store(request.name, replace(restore, is_delivered=is_delivered, owners=owners))
         if claim:
             message = f"The PVC has the content of its backup {restore.backup} of {format_time(restore.taken_ms)}"
             await self._events.record_event(_refer_to(claim), "CurveCreatedFromBackup", message, "Normal")
@@ -183,6 +195,21 @@ def _wants_empty_volume(claim: PersistentVolumeClaim) -> bool:
     """Return whether a PVC has opted out, or is the ephemeral volume of a pod."""
     owner = claim.metadata.controller
     return claim.metadata.annotations.get(RESTORE_FROM) == NO_BACKUP or (owner is not None and owner.kind == "Pod")
+
+
+def _is_reinstalled(claim: PersistentVolumeClaim, earlier: Restore) -> bool:
+    """Return whether a PVC's predecessor may have been deleted with its release, and not to get rid of its data.
+
+    Helm uninstalls a release that has failed. That deletes the release's PVCs, and those that its objects own.
+    """
+    owners = _list_owners(claim)
+    has_new_owners = bool(owners or earlier.owners) and set(owners).isdisjoint(earlier.owners)
+    return HELM_RELEASE in claim.metadata.annotations or has_new_owners
+
+
+def _list_owners(claim: PersistentVolumeClaim) -> tuple[str, ...]:
+    # A tenant chooses how many there are, and the record must stay small.
+    return tuple(each.uid[:_MAX_UID_LENGTH] for each in claim.metadata.owner_references[:_MAX_OWNERS])
 
 
 def _refer_to(claim: PersistentVolumeClaim) -> ObjectReference:

@@ -29,6 +29,7 @@ class Restore(msgspec.Struct, frozen=True, kw_only=True):
         former: The former cluster, with the time as of which its backups were used.
         size: The bytes that the backup needs.
         is_delivered: Whether the volume was ready while its PVC still existed. Only that uses up the backup.
+        owners: The UIDs of the objects that owned the PVC then, such as its StatefulSet.
     """
 
     former: str
@@ -36,6 +37,7 @@ class Restore(msgspec.Struct, frozen=True, kw_only=True):
     taken_ms: int
     size: int
     is_delivered: bool = False
+    owners: tuple[str, ...] = ()
 
 
 class ClaimRecord(msgspec.Struct, frozen=True):
@@ -44,8 +46,11 @@ class ClaimRecord(msgspec.Struct, frozen=True):
     claim: str
     restores: dict[str, Restore] = {}
 
-    def has_used(self, former: str) -> bool:
-        return any(each.is_delivered and each.former == former for each in self.restores.values())
+    def find_delivered(self, former: str) -> Restore | None:
+        """Return the last restore from a former cluster whose data has reached a PVC."""
+        return next(
+            (each for each in reversed(self.restores.values()) if each.is_delivered and each.former == former), None
+        )
 
 
 class StoredRecord:

@@ -28,7 +28,7 @@ from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_kube.client import KubeClient
 from curve_kube.connection import Request
 from curve_kube.objects.custom import CurveCluster
-from curve_kube.objects.meta import Manifest
+from curve_kube.objects.meta import HELM_RELEASE, Manifest
 from curve_kube.objects.storage import PersistentVolumeClaim
 from curve_storage.crypto.encryption import Sealer
 from curve_storage.crypto.keyring import Keyring
@@ -317,6 +317,30 @@ def test_claim_that_is_deleted_during_its_restore_does_not_use_up_the_backup(for
         assert await new.provision(new.add_claim()) == new.empty
 
     run(former, scenario)
+
+
+@pytest.mark.slow
+def test_claim_that_is_deleted_with_its_release_is_neither_empty_nor_old(former_block: Former) -> None:
+    def owned_by(uid: str) -> Manifest:
+        return {"ownerReferences": [{"kind": "StatefulSet", "uid": uid}]}
+
+    async def scenario(new: NewCluster) -> None:
+        assert await new.provision(new.add_claim(**owned_by("first"))) == "bbbb"
+        assert await new.provision(new.add_claim(**owned_by("first"))) == new.empty
+        assert await new.provision(new.add_claim(**owned_by("second"))) == "bbbb"
+        helm = {HELM_RELEASE: "shop"}
+        for _ in range(2):
+            claim = new.add_claim(annotations=helm)
+            assert await new.provision(claim) == "bbbb"
+
+        volume = mds_pb2.VolumeRef(path=f"/csi/pvc-{claim['metadata']['uid']}")
+        request = backups_pb2.CreateBackupRequest(volume=volume, name="nightly", labels=LABELS)
+        await new.service.finish((await new.service.manager.create_backup(request)).id)
+        await asyncio.sleep(REUSE_SECONDS)
+        with pytest.raises(FailedPrecondition, match=f"has newer backups since.*{RESTORE_FROM}=none"):
+            await new.create_volume(new.add_claim(annotations=helm))
+
+    run(former_block, scenario)
 
 
 def test_damaged_backup_keeps_the_claim_waiting_until_it_names_another(former: Former) -> None:
