@@ -126,8 +126,7 @@ async def set_quota(
 
 async def set_labels(metadata: MetadataClient, directory: QuotaDirectory, labels: dict[str, str]) -> None:
     """Add or replace labels of a quota directory. Does nothing if it already has them, or has been deleted."""
-    labels = directory.labels | labels
-    if directory.labels != labels:
+    if not labels.items() <= directory.labels.items():
         await metadata.execute(directory.ino, SetQuota(None, None, directory.name, labels), expected=_ABSENT)
 
 

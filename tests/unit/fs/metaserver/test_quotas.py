@@ -75,6 +75,13 @@ def test_usage_is_charged_to_quota_directory_and_file_system(replica: Any) -> No
     assert write(replica, one, 41, 10) == errno.ENOSPC
 
 
+def test_labels_of_two_clients_do_not_erase_each_other(replica: Any) -> None:
+    tree(replica, b"a", 100)
+    replica.do(SetQuota(None, None, b"a", {"claim": "shop/data", "record": "for the trash"}))
+    replica.do(SetQuota(None, None, b"a", {"claim": ""}))
+    assert replica.ask(GetQuotaDirectory(b"a")).quota_dir.labels == {"claim": "", "record": "for the trash"}
+
+
 def test_temporary_files_count_until_they_are_closed_linked_or_swept(replica: Any) -> None:
     top = tree(replica, b"a", 100, 4)
     temporary = CreateInode(top, None, stat.S_IFREG, 0, 0, 0, 1)

@@ -134,7 +134,7 @@ def set_quota(partition: Partition, request: SetQuota) -> UsageReply:
     usage.max_bytes = usage.max_bytes if request.max_bytes is None else request.max_bytes
     usage.max_files = usage.max_files if request.max_files is None else request.max_files
     if quota_dir is not None:
-        quota_dir.labels = quota_dir.labels if request.labels is None else request.labels
+        quota_dir.labels = quota_dir.labels | (request.labels or {})
         partition.store_quota_dir(quota_dir)
     return UsageReply(usage=usage)
 

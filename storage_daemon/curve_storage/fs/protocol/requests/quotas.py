@@ -47,7 +47,7 @@ class SetQuota(BaseCommand[UsageReply], tag=3):
     max_files: Number | None
     quota_dir: bytes | None = None
     labels: dict[str, str] | None = None
-    """If given, these replace the labels of the quota directory."""
+    """Labels to add to the quota directory or to change. Its others stay, because several clients write labels."""
 
     traits = administrator_traits(when_full=WhenFull.RUN)
 
