@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 from urllib.parse import quote
@@ -28,6 +29,8 @@ K = TypeVar("K", bound=KubeObject)
 
 _MAX_NAME_LENGTH: Final = 253
 _MAX_LIST_RESTARTS: Final = 2
+MAX_THROTTLED_SECONDS: Final = 10.0
+"""How long a request waits in total for an API server that asks for it to be repeated later."""
 _JSON: Final = "application/json"
 _ONLY_METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 _OBJECT_METADATA: Final = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json"
@@ -56,6 +59,8 @@ class KubeClient:
     Methods raise the CurveError that corresponds to the HTTP status, such as Aborted for a conflict. They raise
     Unavailable for a timeout and for any other failure, in which case a change may still have been made. Retries are
     therefore left to the caller. Only aiohttp repeats a GET, PUT or DELETE once if the server closes the connection.
+    The exception is HTTP 429, which an overloaded or starting API server sends instead of carrying out a request. Such
+    a request is repeated for up to MAX_THROTTLED_SECONDS.
 
     Args:
         slow_timeout: Seconds to wait for the response to a list or a change, instead of the connection's default.
@@ -348,12 +353,21 @@ class KubeClient:
             await responses.check_status(response, request.path)
             return await responses.read_body(response, max_bytes)
 
-    def _send(self, request: Request) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        if self._on_request is not None:
-            self._on_request()
-        # A background loop that waits for one timeout after another must not get its process restarted.
-        note_progress()
-        return self._connection.send(request)
+    @asynccontextmanager
+    async def _send(self, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
+        waited = 0.0
+        while True:
+            if self._on_request is not None:
+                self._on_request()
+            # A background loop that waits for one timeout after another must not get its process restarted.
+            note_progress()
+            async with self._connection.send(request) as response:
+                delay = responses.find_retry_delay(response)
+                if delay is None or waited + delay > MAX_THROTTLED_SECONDS:
+                    yield response
+                    return
+            await asyncio.sleep(delay)
+            waited += delay
 
 
 def decode_and_warn(kind: type[K], body: bytes) -> K:

@@ -64,6 +64,16 @@ class Status(msgspec.Struct):
         return kind(what, where=path, todo="Grant the account this permission")
 
 
+def find_retry_delay(response: aiohttp.ClientResponse) -> float | None:
+    """Return the seconds after which to repeat a request that was refused with HTTP 429, or None for any other."""
+    if response.status != 429:
+        return None
+    try:
+        return max(int(response.headers.get("Retry-After", "")), 1)
+    except ValueError:
+        return 1
+
+
 async def check_status(response: aiohttp.ClientResponse, path: str) -> None:
     """Raise the CurveError that corresponds to the HTTP status, if that reports a failure."""
     if response.status < 400:

@@ -35,7 +35,7 @@ class FakeApiServer:
         async def iter_any() -> AsyncIterator[bytes]:
             yield body if isinstance(body, bytes) else json.dumps(body).encode()
 
-        yield SimpleNamespace(status=status, url=request, content=SimpleNamespace(iter_any=iter_any))
+        yield SimpleNamespace(status=status, headers={}, url=request, content=SimpleNamespace(iter_any=iter_any))
 
     async def close(self) -> None:
         pass

@@ -45,8 +45,6 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
         )
         user.run("patch", "node", "one", "--subresource=status", "--patch", json.dumps(ready))
         user.run("wait", "crd", "--all", "--for=condition=Established")
-        # The API server answers 429 while it fills its cache for a new kind, and kubectl waits for that.
-        assert not user.objects("volumesnapshots,volumesnapshotcontents")
         assert run("db", dry_run=True) == {"db": "planned"} and "copy" not in user.run("get", "namespaces")
 
         assert run("db") == {"db": "pending"}

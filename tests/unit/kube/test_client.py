@@ -7,6 +7,7 @@ import socket
 from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import test_utils, web
@@ -17,7 +18,8 @@ from curve_csi.kube.nodes import KubernetesNodes
 from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
 from curve_kube import direct
-from curve_kube.client import KubeClient
+from curve_kube.client import MAX_THROTTLED_SECONDS, KubeClient
+from curve_kube.connection import Request
 from curve_kube.credentials import from_service_account
 from curve_kube.direct import DirectConnection
 from curve_kube.objects.core import Node
@@ -35,6 +37,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.rpc.caller_identity import Caller, CallerRole
+from tests.support.fake_api_server import FakeApiServer
 from tests.support.service_account import after_a_minute, serving_context, without_tls
 
 
@@ -50,6 +53,25 @@ async def test_watch_uses_short_connect_timeout(tmp_path: Path, monkeypatch: pyt
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
                 await anext(api.watch(Node, seconds=60))
+
+
+@pytest.mark.virtual_time
+async def test_throttled_request_is_repeated_for_a_limited_time() -> None:
+    class Throttling(FakeApiServer):
+        refusals = 3
+
+        def answer(self, request: Request) -> tuple[int, Any]:
+            return (429, b"Too many requests") if len(self.requests) <= self.refusals else super().answer(request)
+
+    server = Throttling()
+    await KubeClient(server).create(Node, {"metadata": {"name": "one"}})
+    assert len(server.collections["nodes"]) == 1
+
+    server.refusals = 1000
+    began = asyncio.get_running_loop().time()
+    with pytest.raises(Unavailable, match="HTTP 429"):
+        await KubeClient(server).get(Node, "one")
+    assert asyncio.get_running_loop().time() - began == pytest.approx(MAX_THROTTLED_SECONDS, abs=2)
 
 
 async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
