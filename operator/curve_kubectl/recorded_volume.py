@@ -50,6 +50,12 @@ class TrashEntry:
         return block is not None and int(block["number"], 16) == self.id
 
 
+def filesystem_of(handle: str) -> str:
+    """Return the name of the file system in the CSI ID of a shared volume, or "" for any other ID."""
+    shared = _SHARED_HANDLE.fullmatch(handle)
+    return shared["filesystem"] if shared else ""
+
+
 def cluster_of(handle: str) -> str:
     """Return the ID of the cluster in the CSI ID of a volume or a snapshot, or "" if it names none."""
     found = re.match(r"1\.([\w@-]+)[./]", handle, re.ASCII)

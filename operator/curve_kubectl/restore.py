@@ -178,6 +178,14 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
         other = restores.get((origin.namespace, origin.name))
         if request.to in ("", origin.namespace) and (other is None or _find_origin(found, request, other)):
             restores[origin.namespace, origin.name] = Restore(origin, origin.namespace)
+    # Its PersistentVolume would still bind to the PVC, which would then look restored.
+    for each in filter(request.admits, found.purged):
+        if request.to in ("", each.namespace):
+            restore = restores[each.namespace, each.name] = Restore(each, each.namespace)
+            restore.fail(
+                f"its volume has been purged from the trash. To use an older source, delete pv/{each.id} and any PVC "
+                "that is bound to it, and repeat the command"
+            )
     for each in filter(request.admits, found.sources):
         other = restores.get((each.namespace, each.name))
         if each not in usable and (other is None or other.source.taken <= each.taken):

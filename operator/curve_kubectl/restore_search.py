@@ -7,7 +7,7 @@ and returns its JSON output. `drivers` tells for each of Curve's CSI drivers whe
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -19,6 +19,7 @@ from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl import recorded_volume, restore_sources
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.migrate.state import claim_ref_of, is_being_reclaimed
+from curve_kubectl.recorded_volume import TrashEntry
 from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind, Source
 from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.terminal import say
@@ -38,10 +39,12 @@ class Findings:
     Attributes:
         sources: Oldest first.
         origins: The former sources that earlier commands have bound to the present PVCs.
+        purged: The volumes that were purged from the trash after an earlier command had failed to take them out.
     """
 
     sources: list[Source] = field(default_factory=list)
     origins: list[Source] = field(default_factory=list)
+    purged: list[Source] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
     def add(self, sources: list[Source], warnings: list[str]) -> None:
@@ -68,12 +71,17 @@ def search(
         with _explaining_failure(Kind.TRASH):
             _add_trash(found, curve, drivers, namespace)
     by_handle = {each.handle: each for each in found.sources}
+    volume_exists = _check_existence_with(curve)
     for volume in volumes:
         # An interrupted restore may have created the PersistentVolume of a volume that is still in the trash.
         if volume.handle not in by_handle:
             with _skipping_invalid(found, f"pv/{volume.name}"):
                 source = by_handle[volume.handle] = restore_sources.from_volume(volume, drivers[volume.driver])
-                _add_volume(found, source, volume, claim_uids)
+                # The trash was read first, so a volume that is leaving it is found in one place or the other.
+                if source.kind is Kind.TRASH and Kind.TRASH in kinds and not volume_exists(source.handle):
+                    found.purged.append(source)
+                else:
+                    _add_volume(found, source, volume, claim_uids)
     # The store is "" if the cluster has no backup target, and None if that is unknown.
     if Kind.BACKUP in kinds and status["backups"]["store"] != "":
         only = [f"--label={NAMESPACE_LABEL}={namespace}"] if namespace else []
@@ -86,6 +94,21 @@ def search(
     found.sources, warnings = restore_sources.sort(wanted, datetime.now(UTC))
     found.warnings += warnings
     return found
+
+
+def _check_existence_with(curve: Curve) -> Callable[[str], bool]:
+    """Return a function that tells whether the volume with a CSI ID exists outside the trash."""
+
+    @cache
+    def list_volumes(filesystem: str) -> list[TrashEntry]:
+        if not filesystem:
+            return [TrashEntry(int(row["id"])) for row in curve("volume", "list", "--recursive")]
+        if all(row["name"] != filesystem for row in curve("fs", "list")):
+            return []
+        directories = curve("fs", "usage", operand(filesystem))["directories"]
+        return [TrashEntry(0, filesystem, f"/{row['name']}") for row in directories]
+
+    return lambda handle: any(each.has_handle(handle) for each in list_volumes(recorded_volume.filesystem_of(handle)))
 
 
 @contextmanager

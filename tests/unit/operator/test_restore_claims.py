@@ -49,7 +49,8 @@ def backup(claim: str, second: int, *, uid: str = "uid", **fields: Any) -> dict[
 def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others: Any) -> Any:
     """Return a `curve` function for a cluster with these backups and an empty trash."""
     replies = {"status": {"cluster_id": "c", "backups": {"store": store}}, "backup": rows, "volume": [], "fs": []}
-    return lambda *words: [] if "trash" in words else (replies | others)[words[0]]
+    replies |= {"--recursive": [{"id": 1}]} | others
+    return lambda *words: [] if "trash" in words else replies.get(words[-1], replies[words[0]])
 
 
 def kubernetes(*objects: Any) -> Any:
@@ -330,6 +331,28 @@ def test_newest_usable_source_is_chosen(
     monkeypatch.setattr(restore_search, "RELEASE_SECONDS", 0)
     planned = plan(*objects, **arguments)
     assert (planned.source.reference, planned.result) == (source, result)
+
+
+@pytest.mark.parametrize(
+    "objects",
+    [
+        [volume("old", 2, "Available", uid="", annotations=TAKEN_BACK)],
+        [volume("old", 2, "Bound", uid="live", annotations=TAKEN_BACK), bound_claim("old")],
+    ],
+    ids=["reserved", "bound"],
+)
+def test_volume_that_was_purged_after_a_failed_recovery_is_not_reported_as_restored(
+    objects: list[Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert plan(*objects).result == "failed" and "delete pv/old" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("directory", "is_purged"), [("pvc-1", False), ("pvc-2", True)])
+def test_shared_volume_that_was_taken_back_must_exist(directory: str, is_purged: bool) -> None:
+    reserved = volume("old", 2, "Available", uid="", annotations=TAKEN_BACK, handle="1.c/shared/pvc-1")
+    curve = answering([], fs=[{"name": "shared", "status": "ready"}], shared={"directories": [{"name": directory}]})
+    findings = restore_search.search(kubernetes(reserved), curve, {"block": True}, "a", set(Kind))
+    assert (len(findings.purged), len(findings.sources)) == (is_purged, not is_purged)
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
