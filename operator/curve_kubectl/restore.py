@@ -21,7 +21,7 @@ from typing import Annotated, Any
 
 import typer
 
-from curve_kube import claim_record, selectors
+from curve_kube import claim_record, restore_rules, selectors
 from curve_kube.objects.core import Node
 from curve_kube.objects.meta import SELECTED_NODE
 from curve_kube.objects.pods import Pod, PodTemplate
@@ -80,11 +80,12 @@ class Request:
 
     def admits(self, source: Source) -> bool:
         """Return whether a source matches all conditions of the request."""
+        at_ms = None if self.at is None else restore_sources.to_milliseconds(self.at)
         return (
             self.namespace in ("", source.namespace)
             and self.cluster in ("", source.cluster)
             and (not self.names or source.name in self.names)
-            and (self.at is None or source.taken.replace(microsecond=0) <= self.at)
+            and restore_rules.is_as_of(source.taken_ms, at_ms)
             and source.kind in self.kinds
             and (not self.sources or source.kind in self.sources or source.reference in self.sources)
         )
@@ -162,7 +163,7 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
         by_namespace[each.namespace].append(each)
     restores: dict[tuple[str, str], Restore] = {}
     for namespace, candidates in by_namespace.items():
-        chosen, warnings = restore_sources.choose(candidates)
+        chosen, warnings = restore_sources.choose(candidates, datetime.now(UTC))
         _warn(warnings)
         # A namespace may have been deleted and created again for another tenant. To notice that, `_check_tenant` needs
         # all sources under this namespace's name, even those that the request excludes.
@@ -220,7 +221,7 @@ def _check_tenant(restore: Restore, sources: Sequence[Source], live_uid: str, *,
         live_uid: The UID of the namespace, or "" if it does not exist.
     """
     # If the namespace does not exist, the one that made the newest source counts as the present one.
-    present_uid = live_uid or restore_sources.find_latest_namespace(sources)
+    present_uid = live_uid or restore_sources.find_latest_namespace(sources, datetime.now(UTC))
     if restore.source.namespace_uid == present_uid:
         return
     belongs = "belongs" if restore.source.namespace_uid else "may belong"
@@ -258,11 +259,12 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
         # The class is missing, belongs to a foreign driver, or provides the other kind of PVC.
         is_unsuitable = drivers.get(each.storage_class.provisioner) != each.source.shared
         if each.result in ("planned", "pending") and each.source.is_copied and is_unsuitable:
-            each.fail(
-                f"this Curve cluster has no StorageClass {class_name!r} for "
-                f"{'shared' if each.source.shared else 'block'} volumes. Create it, or choose another with "
-                f"--class {stored_class}=NAME"
-            )
+            kind = "shared" if each.source.shared else "block"
+            cause = "its source does not record a StorageClass. Choose one"
+            if class_name:
+                cause = f"this Curve cluster has no StorageClass {class_name!r} for {kind} volumes. "
+                cause += "Create it, or choose another"
+            each.fail(f"{cause} with --class {stored_class}=NAME")
     _warn_of_mixed_instants(restores, older_block_sources)
 
 

@@ -86,7 +86,8 @@ def search(
     if Kind.BACKUP in kinds and status["backups"]["store"] != "":
         only = [f"--label={NAMESPACE_LABEL}={namespace}"] if namespace else []
         with _explaining_failure(Kind.BACKUP):
-            found.add(*restore_sources.parse_backups(curve("backup", "list", *only)))
+            backups, warnings = restore_sources.parse_backups(curve("backup", "list", *only))
+        found.add(restore_sources.complete_backups(backups, list(by_handle.values()), datetime.now(UTC)), warnings)
     if Kind.SNAPSHOT in kinds:
         _add_snapshots(found, kubectl, drivers, status["cluster_id"], namespace, by_handle)
     # Curve's own namespace has only the temporary PVCs of migrations.

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -28,10 +28,11 @@ from curve_kube.objects.meta import Manifest, ObjectMeta, ObjectReference
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import ClaimSpec, PersistentVolume, PersistentVolumeClaim, VolumeSpec
 from curve_kube.quantities import parse_quantity
+from curve_kube.restore_rules import Condition, NamespaceHistory, Recency, claim_of_backup
 from curve_kubectl import recorded_volume
 from curve_kubectl.recorded_volume import RecordedSpec, TrashEntry
 from curve_operator import names
-from curve_storage.errors import Corruption, CurveError, InvalidArgument
+from curve_storage.errors import CurveError, InvalidArgument
 from curve_storage.telemetry import claims
 from curve_storage.units import MiB, format_quantity
 
@@ -39,7 +40,6 @@ RESTORED_LABEL = "csi.curve.io/restored"
 """The label of the snapshot objects that exist only to restore PVCs. Its value is the namespace of the PVCs."""
 ORIGIN_ANNOTATION = "csi.curve.io/restored-from"
 """The annotation of a PersistentVolume that a restore has taken back, with the kind and the time of that source."""
-_CLOCK_TOLERANCE = timedelta(days=1)
 _BACKUP_HANDLES = ("backup.", "backup-id.")
 
 _Id = Annotated[str, msgspec.Meta(pattern=r"\A[\w-]{1,100}\Z")]
@@ -67,6 +67,7 @@ class Source:
         namespace_uid: The UID of the PVC's namespace, or "" if that is unknown.
         handle: The CSI ID of the snapshot or backup, or else of the volume.
         is_encrypted: Whether a backup is of an encrypted volume.
+        has_lost_blocks: Whether a backup lacks blocks that could not be read from the volume.
         binding: The spec of the PersistentVolume, unless the source is copied.
         recorded: The spec with which to create that PersistentVolume, if the volume is in the trash.
         entry: Where it is in the trash.
@@ -84,6 +85,7 @@ class Source:
     namespace_uid: str
     handle: str
     is_encrypted: bool = False
+    has_lost_blocks: bool = False
     binding: VolumeSpec | None = None
     recorded: RecordedSpec | None = None
     entry: TrashEntry | None = None
@@ -107,6 +109,10 @@ class Source:
         return f"{self.kind}/{self.id}"
 
     @property
+    def taken_ms(self) -> int:
+        return to_milliseconds(self.taken)
+
+    @property
     def is_copied(self) -> bool:
         return self.binding is None
 
@@ -118,16 +124,20 @@ def format_time(time: datetime) -> str:
     return f"{time:%Y-%m-%dT%H:%M:%SZ}"
 
 
+def to_milliseconds(time: datetime) -> int:
+    return round(time.timestamp() * 1e6) // 1000
+
+
 def sort(sources: Iterable[Source], now: datetime) -> tuple[list[Source], list[str]]:
     """Return the sources with the oldest first, and warnings on those whose times are wrong."""
-    # One that was made while a clock was ahead would otherwise count as the latest for a long time.
-    limit = now + _CLOCK_TOLERANCE
+    now_ms = to_milliseconds(now)
+
+    def second_of(source: Source) -> Recency:
+        return Recency.of(source.taken_ms // 1000 * 1000, now_ms)
+
     # Kubernetes records the release of a volume in whole seconds. It has all that was copied from it in that second.
-    ordered = sorted(
-        sources,
-        key=lambda each: (each.taken <= limit, each.taken.replace(microsecond=0), not each.is_copied, each.taken),
-    )
-    future = [each for each in ordered if each.taken > limit]
+    ordered = sorted(sources, key=lambda each: (second_of(each), not each.is_copied, each.taken))
+    future = [each for each in ordered if not second_of(each).is_plausible]
     return ordered, [f"the {each.kind} of {each} is dated in the future, and counts as the oldest" for each in future]
 
 
@@ -142,6 +152,7 @@ class _BackupRow(msgspec.Struct, frozen=True):
     size: _Size
     used_bytes: _Size
     source_encrypted: bool
+    lost_ranges: str = ""
 
 
 def parse_backups(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Source], list[str]]:
@@ -149,25 +160,36 @@ def parse_backups(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Source], list
     found = []
     warnings = []
     for row in rows:
-        # The name is stored in the backup's index, so it is missing if that cannot be read.
-        # A backup that has vanished from the bucket keeps its name, and has failed with Corruption.
-        if not row["name"] or (row["state"] == "failed" and (row.get("error") or {}).get("code") == Corruption.code):
-            warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {row['error']['what']}")
-        elif row["state"] == "done" and claims.MANIFEST_LABEL in row["labels"]:
+        error_fields = row.get("error") or {}
+        condition = Condition.of(
+            is_done=row["state"] == "done",
+            has_failed=row["state"] == "failed",
+            name=row["name"],
+            error_code=error_fields.get("code", ""),
+        )
+        claim = claim_of_backup(row["labels"], row.get("volume_labels", {}))
+        if condition in (Condition.UNREADABLE, Condition.VANISHED):
+            warnings.append(f"the backup {row['id']} is unreadable, and may be a newer one: {error_fields['what']}")
+        elif condition is Condition.COMPLETE and (claim or claims.MANIFEST_LABEL in row["labels"]):
             try:
-                found.append(_parse_backup(row))
+                found.append(_parse_backup(row, claim))
             except (ValueError, msgspec.MsgspecError) as error:
                 warnings.append(f"the backup {row['id']} is ignored, because it describes no valid PVC: {error}")
     return found, warnings
 
 
-def _parse_backup(raw: Mapping[str, Any]) -> Source:
+def _parse_backup(raw: Mapping[str, Any], claim: str) -> Source:
     row = msgspec.convert(raw, _BackupRow)
+    if stored := raw["labels"].get(claims.MANIFEST_LABEL):
+        record = claim_record.parse(stored)
+    else:
+        namespace, _, name = claim.partition("/")
+        record = _guess_record(namespace, name, shared=bool(row.filesystem))
     return Source(
         Kind.BACKUP,
         row.id,
         row.created,
-        claim_record.parse(raw["labels"][claims.MANIFEST_LABEL]),
+        record,
         cluster=row.cluster_id,
         volume=row.volume_path.rpartition("/")[2],
         shared=bool(row.filesystem),
@@ -176,6 +198,7 @@ def _parse_backup(raw: Mapping[str, Any]) -> Source:
         namespace_uid=raw["labels"].get(claims.NAMESPACE_UID_LABEL, ""),
         handle=f"backup-id.{row.id}",
         is_encrypted=row.source_encrypted,
+        has_lost_blocks=bool(row.lost_ranges),
     )
 
 
@@ -264,6 +287,40 @@ def _record_of(claim: PersistentVolumeClaim) -> ClaimRecord:
     return claim_record.parse(claim_record.encode(claim))
 
 
+def _guess_record(namespace: str, name: str, *, shared: bool, volume_mode: str = "") -> ClaimRecord:
+    """Return the record of a PVC that is known only by its name, which has no StorageClass. Raises ValueError."""
+    spec = ClaimSpec(("ReadWriteMany",) if shared else ("ReadWriteOnce",), volume_mode=volume_mode or "Filesystem")
+    return _record_of(PersistentVolumeClaim(ObjectMeta(name, namespace), spec=spec))
+
+
+def complete_backups(backups: Sequence[Source], others: Sequence[Source], now: datetime) -> list[Source]:
+    """Return the backups, with the PVC's record and the namespace's UID for each manual one if other sources tell them.
+
+    The best witness is a source of the same volume. Otherwise, the time of the backup may show its namespace.
+    """
+    now_ms = to_milliseconds(now)
+    histories: dict[tuple[str, str], NamespaceHistory] = defaultdict(NamespaceHistory)
+    recorded: dict[tuple[str, str, str, bool], list[Source]] = defaultdict(list)
+    for each in sorted((*backups, *others), key=lambda source: source.taken):
+        histories[each.cluster, each.namespace].add(each.namespace_uid, Recency.of(each.taken_ms, now_ms))
+        if each.storage_class:
+            recorded[each.cluster, each.namespace, each.name, each.shared].append(each)
+
+    def complete(backup: Source) -> Source:
+        if backup.storage_class or backup.namespace_uid:
+            return backup
+        history = histories[backup.cluster, backup.namespace]
+        uid = history.latest_uid if history.is_of_latest(Recency.of(backup.taken_ms, now_ms)) else ""
+        same_name = recorded[backup.cluster, backup.namespace, backup.name, backup.shared]
+        same = [each for each in same_name if each.volume == backup.volume]
+        same = same or [each for each in same_name if each.namespace_uid == uid != ""]
+        if not same:
+            return replace(backup, namespace_uid=uid)
+        return replace(backup, claim=same[-1].claim, namespace_uid=same[-1].namespace_uid)
+
+    return list(map(complete, backups))
+
+
 def from_volume(volume: PersistentVolume, shared: bool) -> Source:
     """Return a PersistentVolume that has a `claimRef` as a source. Raises ValueError if it names no valid PVC.
 
@@ -306,9 +363,7 @@ def from_snapshot(
     if volume and (volume.namespace, volume.name) == (snapshot.namespace, name):
         record = volume.claim
     else:
-        modes = ("ReadWriteMany",) if shared else ("ReadWriteOnce",)
-        spec = ClaimSpec(modes, volume_mode=content.spec.source_volume_mode or "Filesystem")
-        record = _record_of(PersistentVolumeClaim(ObjectMeta(name, snapshot.namespace), spec=spec))
+        record = _guess_record(snapshot.namespace, name, shared=shared, volume_mode=content.spec.source_volume_mode)
     return Source(
         Kind.SNAPSHOT,
         snapshot.name,
@@ -330,14 +385,15 @@ def complete_snapshot(snapshot: Source, namespace_uid: str, others: Iterable[Sou
         same = [
             each
             for each in others
-            if (each.namespace, each.name, each.namespace_uid, each.shared, each.claim.spec.volume_mode) == key
+            if each.storage_class
+            and (each.namespace, each.name, each.namespace_uid, each.shared, each.claim.spec.volume_mode) == key
         ]
         if same:
             snapshot = replace(snapshot, claim=max(same, key=lambda each: each.taken).claim)
     return replace(snapshot, namespace_uid=namespace_uid)
 
 
-def choose(sources: Sequence[Source]) -> tuple[list[Source], list[str]]:
+def choose(sources: Sequence[Source], now: datetime) -> tuple[list[Source], list[str]]:
     """Return the newest source of each PVC of one namespace, and warnings where the user may want another one.
 
     `sources` must be ordered oldest first, and not be empty.
@@ -354,7 +410,7 @@ def choose(sources: Sequence[Source]) -> tuple[list[Source], list[str]]:
     for each in sources:
         histories[each.name].append(each)
     # The namespace may have been deleted and created again. The newest source decides which one is meant.
-    namespace_uid = find_latest_namespace(sources)
+    namespace_uid = find_latest_namespace(sources, now)
     chosen = []
     warnings = []
     for _, history in sorted(histories.items()):
@@ -366,6 +422,7 @@ def choose(sources: Sequence[Source]) -> tuple[list[Source], list[str]]:
             )
             continue
         chosen.append(latest)
+        warnings += _describe_defects(latest)
         if earlier := [each for each in history if latest.volume and each.volume not in ("", latest.volume)]:
             warnings.append(
                 f"the PVC {latest.namespace}/{latest.name} was created again, and its newest source is of the new "
@@ -374,9 +431,24 @@ def choose(sources: Sequence[Source]) -> tuple[list[Source], list[str]]:
     return chosen, warnings + _compare_instants([histories[each.name] for each in chosen if not each.shared])
 
 
-def find_latest_namespace(sources: Sequence[Source]) -> str:
-    """Return the UID of the namespace of the last source for which that is known, or ""."""
-    return next((each.namespace_uid for each in reversed(sources) if each.namespace_uid), "")
+def find_latest_namespace(sources: Sequence[Source], now: datetime) -> str:
+    """Return the UID of the namespace of the newest source for which that is known, or ""."""
+    history = NamespaceHistory()
+    now_ms = to_milliseconds(now)
+    for each in sources:
+        history.add(each.namespace_uid, Recency.of(each.taken_ms, now_ms))
+    return history.latest_uid
+
+
+def _describe_defects(source: Source) -> list[str]:
+    """Return a warning for each way in which a backup may not give the PVC back as it was."""
+    defects = []
+    if source.has_lost_blocks:
+        defects.append("lacks blocks that could not be read from the volume. Choose another from --list with --from")
+    if source.kind is Kind.BACKUP and not source.storage_class:
+        modes = f"{source.claim.spec.access_modes[0]} and the volumeMode {source.claim.spec.volume_mode}"
+        defects.append(f"has no record of the PVC, which gets {modes} unless it replaces another")
+    return [f"{source.reference} of {source} {each}" for each in defects]
 
 
 def _compare_instants(histories: Sequence[Sequence[Source]]) -> list[str]:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import msgspec
 
 from curve_csi.snapshots.claims import size_of
+from curve_kube.restore_rules import Condition, NamespaceHistory, Recency, claim_of_backup, is_as_of
 from curve_storage.client.backups import to_exception
 from curve_storage.errors import Corruption, FailedPrecondition
 from curve_storage.model.backup_series import series_of
@@ -25,7 +26,6 @@ from curve_storage.untrusted import shell_word
 
 SETTING = "spec.backup.restoreFrom of the CurveCluster"
 FOR_EMPTY_VOLUME = f"For an empty volume, annotate the PVC with {RESTORE_FROM}={NO_BACKUP}"
-_CLOCK_TOLERANCE_MS = 86_400_000
 _MAX_NAMED_CLUSTERS = 5
 
 
@@ -35,9 +35,6 @@ class FormerCluster:
 
     id: str
     at_ms: int | None = None
-
-    def includes(self, taken_ms: int) -> bool:
-        return self.at_ms is None or taken_ms // 1000 <= self.at_ms // 1000
 
     def __str__(self) -> str:
         return self.id if self.at_ms is None else f"{self.id} as of {format_time(self.at_ms)}"
@@ -98,10 +95,7 @@ class Catalog:
         self._by_claim: dict[str, list[ClaimBackup]] = defaultdict(list)
         self._later: set[str] = set()
         """The PVCs that have backups after the time of `former`."""
-        self._namespaces: dict[str, dict[str, ClaimBackup]] = defaultdict(dict)
-        """The newest backup for each UID that a namespace has had, by the namespace's name."""
-        self._first: dict[str, ClaimBackup] = {}
-        """The oldest backup for each UID of a namespace."""
+        self._namespaces: dict[str, NamespaceHistory] = defaultdict(NamespaceHistory)
         self._clusters: dict[str, int] = {}
         """When each cluster took its newest backup."""
         self._backed_up: set[tuple[str, str]] = set()
@@ -111,15 +105,19 @@ class Catalog:
         """An unreadable backup of each series that has any."""
 
     def add(self, backup: pb.Backup) -> None:
-        if backup.state == pb.STATE_FAILED and not backup.name:
+        condition = Condition.of(
+            is_done=backup.state == pb.STATE_DONE,
+            has_failed=backup.state == pb.STATE_FAILED,
+            name=backup.name,
+            error_code=backup.error.code,
+        )
+        if condition is Condition.UNREADABLE:
             self._unreadable[series_of(backup.id)] = pb.Backup(id=backup.id, error=backup.error)
-        has_vanished = backup.state == pb.STATE_FAILED and bool(backup.name) and backup.error.code == Corruption.code
-        if backup.state != pb.STATE_DONE and not has_vanished:
+        if condition not in (Condition.COMPLETE, Condition.VANISHED):
             return
         self._readable_series.add(series_of(backup.id))
         self._clusters[backup.cluster_id] = max(backup.created_ms, self._clusters.get(backup.cluster_id, 0))
-        # In a backup that `curve backup create` has made, only the labels of the volume name the PVC.
-        claim = backup.labels.get(CLAIM_LABEL) or backup.volume_labels.get(CLAIM_LABEL)
+        claim = claim_of_backup(backup.labels, backup.volume_labels)
         if claim:
             self._backed_up.add((backup.cluster_id, claim))
         if backup.cluster_id != self._former.id or not claim:
@@ -132,23 +130,19 @@ class Catalog:
             is_shared=bool(backup.filesystem),
             is_encrypted=backup.source_encrypted,
             has_lost_blocks=bool(backup.lost_ranges),
-            has_vanished=has_vanished,
+            has_vanished=condition is Condition.VANISHED,
             volume_mode=_parse_volume_mode(backup.labels.get(MANIFEST_LABEL, "")),
             namespace_uid=backup.labels.get(NAMESPACE_UID_LABEL, ""),
         )
-        if self._former.includes(backup.created_ms):
+        if is_as_of(backup.created_ms, self._former.at_ms):
             self._by_claim[claim].append(found)
         else:
             self._later.add(claim)
         # A later backup also shows who has had the namespace last.
-        if uid := found.namespace_uid:
-            newest = self._namespaces[claim.partition("/")[0]]
-            newest[uid] = max(found, newest.get(uid, found), key=self._recency)
-            self._first[uid] = min(found, self._first.get(uid, found), key=self._recency)
+        self._namespaces[claim.partition("/")[0]].add(found.namespace_uid, self._recency(found))
 
-    def _recency(self, backup: ClaimBackup) -> tuple[bool, int]:
-        # One that was made while a clock was ahead would otherwise count as the newest for a long time.
-        return backup.taken_ms <= self._now_ms + _CLOCK_TOLERANCE_MS, backup.taken_ms
+    def _recency(self, backup: ClaimBackup) -> Recency:
+        return Recency.of(backup.taken_ms, self._now_ms)
 
     def choose(self, claim: str) -> ClaimBackup | None:
         """Return the newest backup of a PVC, or None if it certainly has none.
@@ -194,13 +188,10 @@ class Catalog:
     def _list_history(self, claim: str) -> list[ClaimBackup]:
         """Return the backups of a PVC, oldest first, without those of an earlier namespace of the same name."""
         history = sorted(self._by_claim.get(claim, ()), key=self._recency)
-        # The namespace of the newest backup is the present one. An earlier one may have had another tenant.
-        newest = sorted(self._namespaces.get(claim.partition("/")[0], {}).values(), key=self._recency)
-        if len(newest) < 2:
+        namespaces = self._namespaces.get(claim.partition("/")[0])
+        if namespaces is None or not namespaces.was_recreated:
             return history
-        # A manual backup has no UID, so it may be of an earlier namespace until the present one has made a backup.
-        earlier, first = self._recency(newest[-2]), self._recency(self._first[newest[-1].namespace_uid])
-        return [each for each in history if self._recency(each) > earlier and self._recency(each) >= first]
+        return [each for each in history if namespaces.is_of_latest(self._recency(each))]
 
     def _check_readable(self, claim: str, history: list[ClaimBackup]) -> None:
         """Raise FailedPrecondition if an unreadable backup may be the newest one of a PVC."""

@@ -456,6 +456,17 @@ def test_claims_that_need_no_backup_leave_it_for_the_one_that_does(former_block:
     run(former_block, scenario)
 
 
+def test_manual_backup_is_listed_with_the_namespace_of_its_claim() -> None:
+    former = back_up_shared_volume()
+
+    async def scenario(new: NewCluster) -> None:
+        client = FilesystemBackend(new.admin.connection).backups
+        assert [each.id for each in await client.list_backups(labels={NAMESPACE_LABEL: "shop"})] == former.backups
+        assert not await client.list_backups(labels={NAMESPACE_LABEL: "other"})
+
+    run(former, scenario)
+
+
 def test_maintenance_of_the_new_cluster_keeps_the_former_backups(former_block: Former) -> None:
     async def scenario(new: NewCluster) -> None:
         claim = new.add_claim()

@@ -46,6 +46,11 @@ def backup(claim: str, second: int, *, uid: str = "uid", **fields: Any) -> dict[
     return message_to_dict(pb.Backup(labels=labels, **fields))
 
 
+def manual_backup(claim: str, second: int, **fields: Any) -> dict[str, Any]:
+    """Return the row for a backup that `curve backup create` has made of the volume of a PVC."""
+    return backup(claim, second, volume_labels={CLAIM_LABEL: claim}, **fields) | {"labels": {}}
+
+
 def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others: Any) -> Any:
     """Return a `curve` function for a cluster with these backups and an empty trash."""
     replies = {"status": {"cluster_id": "c", "backups": {"store": store}}, "backup": rows, "volume": [], "fs": []}
@@ -114,6 +119,8 @@ def test_each_claim_is_restored_from_its_latest_complete_backup(capsys: pytest.C
         ([backup("a/db", 1), backup("a/log", 1), backup("a/log", 2)], ["a-db1", "a-log2"], "--at 1970-01-01T00:00:01Z"),
         ([backup("a/db", 1), backup("a/log", 1, created_ms=1501)], ["a-db1", "a-log1"], "different instants"),
         ([backup("a/payroll", 1, uid="former"), backup("a/db", 2)], ["a-db2"], "leaving out a/payroll"),
+        ([backup("a/db", 1), backup("a/db", 2, lost_ranges="0-4095")], ["a-db2"], "lacks blocks"),
+        ([manual_backup("a/db", 1)], ["a-db1"], "has no record of the PVC"),
         ([backup("a/db", 1), backup("a/db", 2**35)], ["a-db1"], "dated in the future"),
         ([backup("a/db", 1), backup("a/db", 2, name="", state=pb.STATE_FAILED)], ["a-db1"], "a-db2 is unreadable"),
     ],
@@ -142,6 +149,18 @@ def test_backup_of_an_earlier_namespace_is_never_chosen_silently(
     (only,) = restore.select(found(rows), restore.Request("a", names=names, at=at(1)), lambda _: live)
     assert only.result == result
     assert ("another tenant's data" in capsys.readouterr().err) == is_warned
+
+
+def test_manual_backup_is_used_with_the_record_of_its_claim(capsys: pytest.CaptureFixture[str]) -> None:
+    (only,) = restore.select(found([backup("a/db", 1), manual_backup("a/db", 2)]), restore.Request("a"))
+    assert (only.source.id, only.source.claim, only.result) == ("a-db2", only.history[0].claim, "planned")
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("second", "result"), [(1, "failed"), (3, "planned")])
+def test_manual_backup_from_before_the_present_namespace_may_be_another_tenants(second: int, result: str) -> None:
+    restores = restore.select(found([manual_backup("a/db", second), backup("a/log", 2)]), restore.Request("a"))
+    assert restores[0].result == result
 
 
 def test_backups_of_several_clusters_are_not_mixed() -> None:

@@ -17,6 +17,7 @@ from curve_storage.snapshotclone.steps.transfer_worker import TransferWorker
 from curve_storage.snapshotclone.store.format import BackupHeader
 from curve_storage.snapshotclone.tasks.manager import Manager
 from curve_storage.snapshotclone.tasks.messages import error_message, task_state
+from curve_storage.telemetry import claims
 from curve_storage.units import CHUNK_SIZE, MiB
 
 PAGE_BYTES = MiB
@@ -67,7 +68,7 @@ class BackupsService(backups_pb2_grpc.BackupsServicer):
         labels = dict(request.labels)
 
         def wanted(header: BackupHeader) -> bool:
-            has_labels = not labels or labels.items() <= (header.volume_labels | header.labels).items()
+            has_labels = not labels or labels.items() <= _searchable_labels(header).items()
             # An unreadable backup has no name, and may have any labels.
             return path in ("", header.volume_path) and (has_labels or not header.name)
 
@@ -173,6 +174,13 @@ class ReplicationsService(replications_pb2_grpc.ReplicationsServicer):
     async def Delete(self, request: replications_pb2.ReplicationRef, context: Any) -> mds_pb2.Empty:
         await self._authorize(context).delete(request.name)
         return mds_pb2.Empty()
+
+
+def _searchable_labels(header: BackupHeader) -> dict[str, str]:
+    """Return the labels of a backup and its volume. A manual backup gets the namespace of the volume's PVC."""
+    labels = header.volume_labels | header.labels
+    namespace, _, _ = claims.claim_of(labels)
+    return {claims.NAMESPACE_LABEL: namespace} | labels if namespace else labels
 
 
 def _target(target: pb.Target) -> TargetVolume:
