@@ -22,11 +22,12 @@ from typing import Annotated, Any
 import typer
 
 from curve_kube import claim_record, restore_rules, selectors
+from curve_kube.claim_record import ClaimRecord
 from curve_kube.objects.core import Node
 from curve_kube.objects.meta import SELECTED_NODE
 from curve_kube.objects.pods import Pod, PodTemplate
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
-from curve_kubectl import recreate, restore_search, restore_sources, restore_steps
+from curve_kubectl import recreate, replaced_claims, restore_search, restore_sources, restore_steps
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.encryption import Encryption
 from curve_kubectl.migrate.state import claim_ref_of, is_reserved_for
@@ -102,6 +103,7 @@ class Restore:
         history: All sources of the PVC that match the request.
         existing: The PVC that had the name when the command began.
         is_replacing: Whether that PVC is to be replaced.
+        replaced_record: The record of the PVC that this command or an interrupted one deletes to replace it.
         is_class_chosen: Whether the user has chosen the StorageClass with `--class`.
         last_event: The provisioner's message that was printed last.
         local: Whether the class may use a local pool, in which case the command must not choose a node.
@@ -113,6 +115,7 @@ class Restore:
     storage_class: StorageClass = field(default_factory=StorageClass)
     existing: PersistentVolumeClaim | None = None
     is_replacing: bool = False
+    replaced_record: ClaimRecord | None = None
     is_class_chosen: bool = False
     result: str = "planned"
     last_event: str = ""
@@ -241,8 +244,12 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
     """
     classes = {each.name: each for each in kubectl.list(StorageClass)}
     claims = {namespace: _list_claims(user) for namespace, user in _clients(kubectl, restores).items()}
+    saved_records = replaced_claims.load(kubectl)
     older_block_sources: dict[str, Source] = {}
     for each in restores:
+        saved = saved_records.get((each.namespace, each.source.name))
+        if saved and saved.spec.volume_mode == each.source.claim.spec.volume_mode:
+            each.replaced_record = saved
         claim = each.existing = claims[each.namespace].get(each.source.name)
         if claim and (older := _find_older_source(each, claim)):
             if not older.shared:
@@ -252,7 +259,8 @@ def check(kubectl: Kubectl, restores: Sequence[Restore], drivers: Mapping[str, b
                 each.source = older
         _check_existing(each, request)
         # The PVC that is replaced shows what its deployment tool wants now.
-        stored_class = (claim and each.is_replacing and claim.spec.storage_class_name) or each.source.storage_class
+        replaced = claim if each.is_replacing else each.replaced_record
+        stored_class = (replaced and replaced.spec.storage_class_name) or each.source.storage_class
         class_name = request.classes.get(stored_class, stored_class)
         each.storage_class = classes.get(class_name, StorageClass())
         each.is_class_chosen = stored_class in request.classes
@@ -409,25 +417,31 @@ def create(kubectl: Kubectl, curve: Curve, restores: Sequence[Restore], helpers:
         restore_steps.delete_helpers(user, helpers)
     for each in planned:
         try:
-            _start(clients[each.namespace], curve, each)
+            _start(kubectl, curve, each)
         except CurveError as error:
             each.fail(error)
         else:
             each.result = "pending"
+    for each in restores:
+        if each.replaced_record and each.result != "failed":
+            replaced_claims.forget(kubectl, each.replaced_record)
 
 
-def _start(user: Kubectl, curve: Curve, restore: Restore) -> None:
+def _start(kubectl: Kubectl, curve: Curve, restore: Restore) -> None:
     """Prepare the source of a restore, and create its PVC. Raises CurveError."""
+    user = kubectl.in_namespace(restore.namespace)
     source = restore.source
     replaced = restore.existing if restore.is_replacing else None
     if restore.existing and replaced is None:
         restore_steps.take_back_volume(user, curve, source)
         return
-    record = source.claim
     if replaced and (live := user.get_manifest(PersistentVolumeClaim, source.name)):
-        record = claim_record.from_live_claim(live)
+        restore.replaced_record = claim_record.from_live_claim(live)
+    record = restore.replaced_record or source.claim
     manifest = restore_sources.build_claim(source, record, restore.namespace, restore.storage_class.name)
     restore_steps.check_admission(user, manifest, replaced)
+    if replaced and restore.replaced_record:
+        replaced_claims.save(kubectl, restore.replaced_record)
     # A PVC without a volume would bind to the reserved one just before its deletion.
     if replaced and not replaced.spec.volume_name:
         restore_steps.set_aside(user, replaced)

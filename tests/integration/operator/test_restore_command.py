@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from curve_kube.objects.meta import SELECTED_NODE
-from curve_kubectl import restore
+from curve_kubectl import restore, restore_steps
+from curve_storage.errors import Unavailable
 from testkit.installation.workload import claim
 from tests.support.chart_objects import rendered
 from tests.support.control_plane import ControlPlane, program
@@ -26,8 +28,8 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
     with ControlPlane(tmp_path) as plane:
         user = JsonKubectl([f"--kubeconfig={plane.kubeconfig}"], "copy")
 
-        def run(*names: str, dry_run: bool = False) -> dict[str, str]:
-            request = restore.Request("shop", to="copy", names=names, classes={"fast": "late"})
+        def run(*names: str, dry_run: bool = False, replace: bool = False) -> dict[str, str]:
+            request = restore.Request("shop", to="copy", names=names, classes={"fast": "late"}, replace=replace)
             done = restore.run(user, answering(rows), {"block": False}, request, 0, dry_run=dry_run)
             return {each.source.name: each.result for each in done}
 
@@ -58,3 +60,19 @@ def test_interrupted_restore_continues_and_leaves_only_the_claims(
         # The class belongs to the block driver, so it cannot restore the shared PVC.
         assert run() == {"db": "restored", "files": "failed", "taken": "exists"}
         assert not user.objects("volumesnapshots,volumesnapshotcontents")
+
+        # A replacement is interrupted after the deletion of the PVC. No controller removes its finalizer.
+        user.run("patch", "pvc", "db", "--patch", '{"metadata": {"finalizers": null}}')
+        user.run("delete", "pvc", "db")
+        live = claim("db", "7Gi", storage_class="late")
+        live["metadata"] |= {"namespace": "copy", "annotations": {"team": "shop"}}
+        live["spec"]["volumeMode"] = "Block"
+        plane.apply(live)
+        user.run("patch", "pvc", "db", "--patch", '{"metadata": {"finalizers": null}}')
+        with monkeypatch.context() as patch:
+            patch.setattr(restore_steps, "create_claim", Mock(side_effect=Unavailable("the connection was lost")))
+            assert run("db", replace=True) == {"db": "failed"} and user.find("pvc", "db") is None
+        assert run("db", replace=True) == {"db": "pending"}
+        (new,) = user.objects("pvc", "db")
+        assert (new["metadata"]["annotations"]["team"], new["spec"]["resources"]) == ("shop", live["spec"]["resources"])
+        assert not user.objects("leases")

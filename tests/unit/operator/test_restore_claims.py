@@ -61,7 +61,7 @@ def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others
 def kubernetes(*objects: Any) -> Any:
     """Return a `Kubectl` that can only read these objects."""
 
-    def list_kind(kind: Any, namespace: str = "") -> list[Any]:
+    def list_kind(kind: Any, namespace: str = "", **_: Any) -> list[Any]:
         return [each for each in objects if isinstance(each, kind)]
 
     kubectl = SimpleNamespace(namespace="curve", list=list_kind, list_optional=list_kind, get=lambda *_: None)

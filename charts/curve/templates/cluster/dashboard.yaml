@@ -39,6 +39,7 @@ rules:
 - {apiGroups: [operator.curve.io], resources: [curvereplications], verbs: [list]}
 {{- if (.Values.cluster.spec.dashboard.actions).enabled }}
 - {apiGroups: [apps], resources: [deployments], resourceNames: [curve-csi-controller], verbs: [get]}
+- {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [delete, list]}
 {{- $drivers := include "curve.csi.drivers" . | fromYaml | values | sortAlpha | toJson }}
 {{- include "curve.boundPolicy" (dict "root" . "part" "cluster" "name" (printf "%s-%s-restores" .Release.Namespace $name)) }}
 # Without this, a compromised dashboard could create a PersistentVolume for a node's directory, or delete any snapshot.
