@@ -30,12 +30,12 @@ from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, 
 from curve_kubectl import recreate, replaced_claims, restore_search, restore_sources, restore_steps
 from curve_kubectl.client import Curve, Kubectl
 from curve_kubectl.encryption import Encryption
-from curve_kubectl.migrate.state import claim_ref_of, is_reserved_for
+from curve_kubectl.migrate.state import claim_ref_of, is_reserved_for, key_of
 from curve_kubectl.options import OutputOption
 from curve_kubectl.restore_search import Findings
 from curve_kubectl.restore_sources import Kind, Source, format_time
 from curve_kubectl.restore_steps import data_source_of
-from curve_operator.names import abbreviate
+from curve_operator.names import MIGRATION_KEY, abbreviate
 from curve_storage.cli.output import Column, Format, show_rows
 from curve_storage.cli.terminal import say
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound
@@ -310,9 +310,16 @@ def _check_existing(restore: Restore, request: Request) -> None:
 
 
 def check_obstacles(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
-    """Fail each restore whose PVC would get another volume, or would replace one that a pod uses."""
+    """Fail each restore whose PVC is being migrated, would get another volume, or would replace one that a pod uses."""
     planned = [each for each in restores if each.result == "planned"]
-    reserved = [each for each in kubectl.list(PersistentVolume) if not claim_ref_of(each).uid] if planned else []
+    volumes = kubectl.list(PersistentVolume) if planned else []
+    reserved = [each for each in volumes if not claim_ref_of(each).uid]
+    # Such a volume is no source, because it may be another driver's, or be lent to a pod that copies it.
+    migrating = {
+        each.metadata.labels.get(MIGRATION_KEY): each.name
+        for each in volumes
+        if MIGRATION_KEY in each.metadata.annotations
+    }
     replacing = _clients(kubectl, [each for each in planned if each.is_replacing])
     pods = {namespace: user.list(Pod) for namespace, user in replacing.items()}
     for each in planned:
@@ -321,7 +328,12 @@ def check_obstacles(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
         others = [other for other in others if each.source.is_copied or other != each.source.id]
         # A pod that has completed also prevents the deletion of its PVC.
         users = [pod.name for pod in pods.get(each.namespace, ()) if pod.spec.node_name and name in pod.claim_names]
-        if others:
+        if migrated := migrating.get(key_of(each.namespace, name)):
+            each.fail(
+                f"its newest data is in pv/{migrated}, whose migration is unfinished. Repeat `kubectl curve migrate`, "
+                f"or cancel that with --back-to {migrated}"
+            )
+        elif others:
             each.fail(
                 f"pv/{others[0]} is reserved for its name, and would be bound instead. Finish the restore or migration "
                 "that has reserved it, or delete that PersistentVolume"

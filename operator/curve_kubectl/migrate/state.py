@@ -29,6 +29,11 @@ SOURCE_CLAIM = re.compile(r"migrate-[0-9a-f]+-source")
 """Matches the `source_claim` of any migration."""
 
 
+def key_of(namespace: str, name: str) -> str:
+    """Return a hash of a PVC's namespace and name, for use in a label, where the name itself may be too long."""
+    return hashlib.sha256(f"{namespace}/{name}".encode()).hexdigest()[:20]
+
+
 @dataclass(frozen=True)
 class Request:
     """A user's request to migrate one PVC, either to another StorageClass or back to an old volume.
@@ -55,8 +60,7 @@ class Request:
 
     @property
     def key(self) -> str:
-        """A hash of the PVC's namespace and name, for use in a label, where the name itself may be too long."""
-        return hashlib.sha256(f"{self.namespace}/{self.name}".encode()).hexdigest()[:20]
+        return key_of(self.namespace, self.name)
 
     def format_command(self, option: str, value: str) -> str:
         return (

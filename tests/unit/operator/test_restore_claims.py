@@ -18,8 +18,10 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotContent
 from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim, StorageClass
 from curve_kubectl import restore, restore_search, restore_sources
+from curve_kubectl.migrate.state import key_of
 from curve_kubectl.restore_search import Findings
 from curve_kubectl.restore_sources import ORIGIN_ANNOTATION, Kind
+from curve_operator.names import MIGRATION_KEY
 from curve_storage.cli.output import message_to_dict
 from curve_storage.errors import Corruption, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import backups_pb2 as pb
@@ -278,6 +280,7 @@ def volume(name: str, second: int, phase: str = "Released", *, policy: str = "Re
         "persistentVolumeReclaimPolicy": policy,
     }
     metadata = {"name": name, "annotations": {NAMESPACE_UID_ANNOTATION: "uid", **fields.get("annotations", {})}}
+    metadata["labels"] = fields.get("labels", {})
     status = {"phase": phase, "lastPhaseTransitionTime": at(second).isoformat()}
     return from_manifest(PersistentVolume, {"metadata": metadata, "spec": spec, "status": status})
 
@@ -372,6 +375,14 @@ def test_shared_volume_that_was_taken_back_must_exist(directory: str, is_purged:
     curve = answering([], fs=[{"name": "shared", "status": "ready"}], shared={"directories": [{"name": directory}]})
     findings = restore_search.search(kubernetes(reserved), curve, {"block": True}, "a", set(Kind))
     assert (len(findings.purged), len(findings.sources)) == (is_purged, not is_purged)
+
+
+@pytest.mark.parametrize(("annotations", "result"), [({MIGRATION_KEY: "{}"}, "failed"), ({}, "planned")])
+def test_claim_that_was_deleted_during_its_migration_does_not_get_an_older_source(
+    annotations: dict[str, str], result: str
+) -> None:
+    source = volume("old", 9, annotations=annotations, labels={MIGRATION_KEY: key_of("a", "db")})
+    assert plan(source).result == result
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
