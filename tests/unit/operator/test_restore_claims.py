@@ -61,7 +61,11 @@ def answering(rows: list[dict[str, Any]], store: str | None = "bucket", **others
 
 
 def kubernetes(*objects: Any) -> Any:
-    """Return a `Kubectl` that can only read these objects."""
+    return kubernetes_with(list(objects))
+
+
+def kubernetes_with(objects: list[Any]) -> Any:
+    """Return a `Kubectl` that can only read these objects, which the test may change."""
 
     def list_kind(kind: Any, namespace: str = "", **_: Any) -> list[Any]:
         return [each for each in objects if isinstance(each, kind)]
@@ -89,13 +93,11 @@ def at(second: int) -> datetime:
     return datetime.fromtimestamp(second, UTC)
 
 
-def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_command_waits_for_its_claim_although_there_is_a_later_backup() -> None:
     rows = [backup("a/db", 1), backup("a/db", 2)]
     request = restore.Request("a", to="copy")
     pending = built(rows[0])[-1] | {"status": {"phase": "Pending"}}
-    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": from_manifest(PersistentVolumeClaim, pending)})
-    fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
-    kubectl = kubernetes(fast)
+    kubectl = kubernetes(FAST, from_manifest(PersistentVolumeClaim, pending))
     (only,) = restore.run(kubectl, answering(rows), {"block": False}, request, 0, dry_run=True)
     assert (only.result, only.source.id) == ("pending", "a-db1")
 
@@ -235,12 +237,10 @@ def test_drivers_are_taken_from_the_installation(arguments: list[str], drivers: 
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Bound"])
-def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch: Any, capsys: Any) -> None:
+def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, capsys: Any) -> None:
     rows = [backup(claim, second) for second in (1, 2) for claim in ("a/db", "a/log")]
     claim = from_manifest(PersistentVolumeClaim, built(rows[0])[-1] | {"status": {"phase": phase}})
-    monkeypatch.setattr(restore, "_list_claims", lambda _: {"db": claim})
-    fast = StorageClass(ObjectMeta(name="fast"), provisioner="block")
-    kubectl = kubernetes(fast)
+    kubectl = kubernetes(FAST, claim)
     for time, is_mixed in ((None, True), (at(1), False)):
         restore.run(kubectl, answering(rows), {"block": False}, restore.Request("a", "copy", at=time), 0, dry_run=True)
         assert ("--at 1970-01-01T00:00:01Z" in capsys.readouterr().err) == is_mixed
@@ -251,12 +251,11 @@ def test_repeated_command_warns_before_it_mixes_two_runs(phase: str, monkeypatch
     [({}, True), ({"encrypted": "true"}, False), ({"filesystem": "open"}, True), ({"filesystem": "secret"}, False)],
 )
 def test_encrypted_claim_is_restored_into_a_plain_class_only_on_request(
-    parameters: dict[str, str], is_plain: bool, monkeypatch: Any, capsys: Any
+    parameters: dict[str, str], is_plain: bool, capsys: Any
 ) -> None:
     shared = "filesystem" in parameters
     rows = [backup("a/db", 1, source_encrypted=True, filesystem="old" if shared else "")]
     filesystems = [{"name": name, "status": "ready", "encrypted": name == "secret"} for name in ("open", "secret")]
-    monkeypatch.setattr(restore, "_list_claims", lambda _: {})
     fast = StorageClass(ObjectMeta(name="fast"), provisioner="curve", parameters=parameters)
     kubectl = kubernetes(fast)
     for classes, result in (({}, "failed" if is_plain else "planned"), ({"fast": "fast"}, "planned")):
@@ -391,9 +390,16 @@ def test_claim_that_is_still_being_deleted_does_not_get_an_older_source(
 ) -> None:
     monkeypatch.setattr(restore_search, "RELEASE_SECONDS", 0)
     claim = PersistentVolumeClaim(ObjectMeta("db", "a", uid="live", deletion_timestamp=at(9).isoformat()))
-    # Its last pod may end while the bucket is being listed.
-    monkeypatch.setattr(restore, "_list_claims", lambda _: {} if is_gone else {"db": claim})
-    planned = plan(claim, volume("old", 1, "Bound", uid="live", policy="Delete"))
+    objects = [FAST, volume("old", 1, "Bound", uid="live", policy="Delete"), claim]
+
+    def curve(*words: str) -> Any:
+        # Its last pod may end while the bucket is being listed.
+        if is_gone and words[0] == "backup":
+            objects.remove(claim)
+        return answering([backup("a/db", 5)])(*words)
+
+    kubectl = kubernetes_with(objects)
+    (planned,) = restore.run(kubectl, curve, {"block": False}, restore.Request("a", names=["db"]), 0, dry_run=True)
     assert (planned.source.reference, planned.result) == ("retained/old", "planned" if is_gone else "failed")
 
 
