@@ -21,9 +21,13 @@ from typing import Annotated, Any, TypeVar
 import typer
 from rich.text import Text
 
-from curve_storage.cli.commands.filesystem import EndpointOption, RegionOption, run_on_cluster
+from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
-from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
+from curve_storage.cli.commands.s3_options import (
+    NO_S3_FLAGS,
+    S3Flags,
+    with_s3_flags,
+)
 from curve_storage.cli.commands.volume import EncryptedOption, parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state
@@ -356,14 +360,12 @@ def delete(
 
 
 @app.command()
+@with_s3_flags
 def recover(
     location: Annotated[str, typer.Argument(help="The backup target, as s3://BUCKET/PATH.")],
     at: Annotated[str, typer.Option(metavar="TIME", help="A time before the damage, such as 2027-01-31T12:00Z.")],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count what would be recovered.")] = False,
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    s3: S3Flags = NO_S3_FLAGS,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Bring back the backups that a versioned bucket had at an earlier time, as after an attack. It deletes nothing.
@@ -373,7 +375,7 @@ def recover(
     # Only this command needs an HTTP client.
     from curve_storage.cli import bucket_recovery
 
-    options = store_options(location, endpoint, region, ca_file, s3_option)
+    options = s3.to_options(location)
     with progress_bar("Recovering objects") as update:
         work = bucket_recovery.recover(
             location, options, _parse_time(at), dry_run=dry_run, report=lambda done: update(done.objects, 0)

@@ -12,9 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.console import Console
 
-from curve_storage.cli.commands.filesystem import EndpointOption, RegionOption
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
-from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
+from curve_storage.cli.commands.s3_options import (
+    NO_S3_FLAGS,
+    S3Flags,
+    with_s3_flags,
+)
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import OutputOption
 from curve_storage.cli.output import Column, Format, format_timestamp, print_trimmed, show, size, table
@@ -39,6 +42,7 @@ _COLUMNS = (
 )
 
 
+@with_s3_flags
 def export(
     location: Annotated[str, typer.Argument(help="The backup target, as s3://BUCKET/PATH or an absolute path.")],
     keyring_file: Annotated[Path, typer.Option("--keyring", metavar="FILE", help="Your copy of the keyring.")],
@@ -56,10 +60,7 @@ def export(
             "--partial", help="If the backup is damaged, write zeros for what is lost, list it, and exit with status 8."
         ),
     ] = False,
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    s3: S3Flags = NO_S3_FLAGS,
     output: OutputOption = Format.TABLE,
 ) -> None:
     """List the backups in a bucket, or write one to a disk image (block volume) or a tar file (shared files).
@@ -74,7 +75,7 @@ def export(
 
     if file is not None and (not backup or str(file) == "-"):
         raise InvalidArgument("an export needs a backup and a regular file", todo="Give the names of both")
-    store = open_store(location, PREFIX, store_options(location, endpoint, region, ca_file, s3_option))
+    store = open_store(location, PREFIX, s3.to_options(location))
     bucket = Bucket(store, Sealer(keyring.load(keyring_file)), _warn)
     if file is None:
         rows = asyncio.run(_list_backups(bucket, backup))

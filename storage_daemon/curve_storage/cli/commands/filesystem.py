@@ -20,12 +20,15 @@ from rich.text import Text
 
 from curve_storage.cli.commands.attach import show_upgraded
 from curve_storage.cli.commands.s3_options import (
+    NO_S3_FLAGS,
     CaFileOption,
+    RegionOption,
+    S3Flags,
     S3Option,
     credentials,
     explicit_options,
-    store_options,
     stored_options_only,
+    with_s3_flags,
     without_empty,
 )
 from curve_storage.cli.commands.volume import short_time
@@ -75,8 +78,6 @@ StoreOption = Annotated[
         "setting `file_store`."
     ),
 ]
-EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server. Default: Amazon S3.")]
-RegionOption = Annotated[str, typer.Option(help="Region of the S3 bucket.")]
 PoolOption = Annotated[str, typer.Option(help="Pool of the metaservers. Default: fs_meta.")]
 
 
@@ -154,13 +155,11 @@ def _show(filesystem: pb.Filesystem, output: Format) -> None:
 
 
 @app.command()
+@with_s3_flags
 def create(
     name: NameArgument,
     store: StoreOption = "",
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    s3: S3Flags = NO_S3_FLAGS,
     pool: PoolOption = "",
     keep: Annotated[
         int,
@@ -180,7 +179,7 @@ def create(
     S3 credentials are read from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, and are stored in the
     cluster for use by its mounts.
     """
-    given = store_options(store, endpoint, region, ca_file, s3_option)
+    given = s3.to_options(store)
 
     async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
         made = await lifecycle.create(

@@ -19,8 +19,13 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
-from curve_storage.cli.commands.filesystem import EndpointOption, NameArgument, RegionOption, run_on_cluster
-from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
+from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
+from curve_storage.cli.commands.s3_options import (
+    NO_S3_FLAGS,
+    S3Flags,
+    stored_options_only,
+    with_s3_flags,
+)
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, show_rows, size
 from curve_storage.cli.terminal import say
@@ -92,16 +97,14 @@ def list_(name: NameArgument, config: ConfigOption = None, output: OutputOption 
 
 
 @app.command()
+@with_s3_flags
 def add(
     name: NameArgument,
     location: Annotated[str, typer.Argument(help="curve://HOST:PORT, s3://BUCKET/PATH or a directory.")],
     cold_after_days: Annotated[
         float | None, typer.Option(help="Use the store only for files that have not changed for this many days.")
     ] = None,
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    s3: S3Flags = NO_S3_FLAGS,
     config: ConfigOption = None,
 ) -> None:
     """Add a store to a file system, which may be in use. Repeating the command replaces the store's settings.
@@ -111,7 +114,7 @@ def add(
     if cold_after_days is not None and not 0 < cold_after_days <= _MAX_DAYS:
         raise InvalidArgument("--cold-after-days is out of range", todo=f"Use a number above 0 and up to {_MAX_DAYS}")
     cold_after = math.ceil((cold_after_days or 0) * _SECONDS_PER_DAY)
-    options = store_options(location, endpoint, region, ca_file, s3_option)
+    options = s3.to_options(location)
     with stored_options_only():
         store_id = run_on_cluster(config, lambda cluster: stores.add(cluster, name, location, options, cold_after))
     say(f"{location} is store {store_id} of {name}")

@@ -17,14 +17,17 @@ from rich.text import Text
 
 from curve_storage.cli.commands import object_store
 from curve_storage.cli.commands.filesystem import (
-    EndpointOption,
     NameArgument,
     PoolOption,
-    RegionOption,
     StoreOption,
     run_on_cluster,
 )
-from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
+from curve_storage.cli.commands.s3_options import (
+    NO_S3_FLAGS,
+    S3Flags,
+    stored_options_only,
+    with_s3_flags,
+)
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Format, show, size
 from curve_storage.cli.terminal import say
@@ -81,6 +84,7 @@ def dump(
         say(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
 
 
+@with_s3_flags
 def import_(
     name: NameArgument,
     file: DumpArgument,
@@ -92,10 +96,7 @@ def import_(
         typer.Option(help="Copy the objects from s3://BUCKET/PATH or a directory. Repeat it for each store."),
     ] = None,
     store: StoreOption = "",
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    s3: S3Flags = NO_S3_FLAGS,
     pool: PoolOption = "",
     config: ConfigOption = None,
 ) -> None:
@@ -130,7 +131,7 @@ def import_(
                 )
 
     def options(location: str) -> dict[str, str]:
-        return store_options(location, endpoint, region, ca_file, s3_option)
+        return s3.to_options(location)
 
     with _local_files(file):
         lacking = run_on_cluster(config, work)

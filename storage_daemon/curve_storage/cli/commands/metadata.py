@@ -18,13 +18,15 @@ from rich.console import Console
 
 from curve_storage.cli import backup_file
 from curve_storage.cli.commands.filesystem import (
-    EndpointOption,
     NameArgument,
-    RegionOption,
     StoreOption,
     run_on_cluster,
 )
-from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
+from curve_storage.cli.commands.s3_options import (
+    NO_S3_FLAGS,
+    S3Flags,
+    with_s3_flags,
+)
 from curve_storage.cli.commands.volume import PropertyOption, parse_labels, parse_properties
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
@@ -281,15 +283,13 @@ def adopt(
 
 
 @app.command("adopt-fs")
+@with_s3_flags
 def adopt_filesystem(
     number: Annotated[int, typer.Argument(metavar="ID", min=1, help="ID of a file system that the restore found.")],
     name: NameArgument,
     store: StoreOption = "",
     prefix: Annotated[str, typer.Option(help="Its object prefix, NAME-<16 digits>. Not needed for curve://.")] = "",
-    endpoint: EndpointOption = "",
-    region: RegionOption = "",
-    ca_file: CaFileOption = None,
-    s3_option: S3Option = None,
+    s3: S3Flags = NO_S3_FLAGS,
     config: ConfigOption = None,
 ) -> None:
     """Set the name and object store of a file system that a restore has found. Both are verified against the store."""
@@ -298,6 +298,6 @@ def adopt_filesystem(
         name=name,
         store=store,
         prefix=prefix or name,
-        store_options=store_options(store, endpoint, region, ca_file, s3_option),
+        store_options=s3.to_options(store),
     )
     run_on_cluster(config, lambda cluster: lifecycle.adopt(cluster, request))

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from curve_storage.errors import InvalidArgument
 from curve_storage.objectstore.s3_options import CREDENTIALS, SETTINGS, validate
 
+EndpointOption = Annotated[str, typer.Option(help="URL of the S3 server. Default: Amazon S3.")]
+RegionOption = Annotated[str, typer.Option(help="Region of the S3 bucket.")]
 CaFileOption = Annotated[Path | None, typer.Option(help="PEM file with the CA certificates of the S3 server.")]
 S3Option = Annotated[
     list[str] | None,
@@ -22,6 +27,39 @@ MAX_PRIVATE_BUNDLE_BYTES = 65536
 """A CA file larger than this is assumed to be the system's bundle of public CAs, and is not stored."""
 _WORKLOAD_IDENTITY = ("AWS_ROLE_", "AWS_WEB_IDENTITY_", "AWS_CONTAINER_", "AWS_ENDPOINT_URL_STS", "AWS_METADATA_")
 _TRANSPORT = ("SSL_CERT_FILE", "SSL_CERT_DIR", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
+
+
+@dataclass(frozen=True)
+class S3Flags:
+    """The flags with which a command reaches an S3 server."""
+
+    endpoint: EndpointOption = ""
+    region: RegionOption = ""
+    ca_file: CaFileOption = None
+    s3_option: S3Option = None
+
+    def to_options(self, store: str) -> dict[str, str]:
+        """Return `store_options` for the store at a location."""
+        return store_options(store, self.endpoint, self.region, self.ca_file, self.s3_option)
+
+
+NO_S3_FLAGS = S3Flags()
+
+
+def with_s3_flags(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the flags of `S3Flags` in place of its parameter `s3`. Typer has no groups of options."""
+    flags = inspect.signature(S3Flags, eval_str=True).parameters
+    own = inspect.signature(command, eval_str=True).parameters.values()
+    parameters = [each for parameter in own for each in (flags.values() if parameter.name == "s3" else [parameter])]
+
+    @functools.wraps(command)
+    def call(**arguments: Any) -> None:
+        s3 = S3Flags(**{name: arguments.pop(name) for name in flags})
+        command(s3=s3, **arguments)
+
+    call.__annotations__ = {each.name: each.annotation for each in parameters}
+    vars(call)["__signature__"] = inspect.Signature(parameters)
+    return call
 
 
 def explicit_options(endpoint: str, region: str, ca_file: Path | None, pairs: Sequence[str] | None) -> dict[str, str]:
