@@ -99,6 +99,14 @@ groups:
     annotations:
       summary: A local disk is down or full.
       runbook_url: docs/troubleshooting/runbooks.md#curvelocalvolumesunavailable
+  - alert: CurveDataRescued
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason="data_rescued"})
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: Rescued data may lack its last writes.
+      runbook_url: docs/troubleshooting/runbooks.md#curvedatarescued
   - alert: CurveVolumesDamaged
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
     for: 0s
@@ -118,7 +126,7 @@ groups:
       summary: Some data has less redundancy than it should.
       runbook_url: docs/troubleshooting/runbooks.md#curveredundancyreduced
   - alert: CurveDiskOffline
-    expr: max by (curve_cluster, kind, disk, node) (curve_disk_up) == 0 and on (curve_cluster) curve_cluster_health_reason{reason=~"chunkserver_unstable|chunkserver_offline|disk_error"}
+    expr: max by (curve_cluster, kind, disk, node) (curve_disk_up) == 0 and on (curve_cluster) curve_cluster_health_reason{reason=~"chunkserver_unstable|chunkserver_offline|disk_error|disk_erased"}
     for: 5m
     labels:
       severity: warning

@@ -42,6 +42,7 @@ from curve_storage.cli.commands import (
     metadata,
     playground,
     replication,
+    rescue,
     scheduler,
     snapshot,
     status,
@@ -89,6 +90,7 @@ app.add_typer(metadata.app, name="metadata")
 app.add_typer(playground.app, name="playground")
 app.command("status")(status.status)
 diagnose.register(app)
+app.command("rescue")(rescue.rescue)
 app.command("dashboard")(dashboard.dashboard)
 app.command("version")(version.version)
 

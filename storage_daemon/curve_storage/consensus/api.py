@@ -87,6 +87,8 @@ class GroupStatus:
     halted_since: float = 0.0
     change_advanced: float = 0.0
     """When the learners of the running membership change last made progress, in monotonic seconds; 0 if it has none."""
+    last_term: int = 0
+    """The term of the entry at `last_index`."""
 
 
 @dataclass(slots=True)
@@ -333,6 +335,22 @@ class ConsensusHost(Protocol):
         Raises:
             NotLeader: This member is not the leader.
             FailedPrecondition: Another change is in progress.
+        """
+        ...
+
+    def ignore_members(self, lost: frozenset[int]) -> None:
+        """Drop all Raft messages from these members from now on, because they were declared lost."""
+        ...
+
+    def rescue(self, group: int, *, term: int, epoch: int, commands: list[tuple[bytes, bytes]]) -> None:
+        """Make this member the only voter of a group that has lost its quorum for good, with its whole log.
+
+        Entries that only the other members have are lost. `commands`, each a header and a payload, are applied before
+        any request is served. This does nothing if the membership has reached `epoch`, so it is safe to repeat.
+
+        Raises:
+            Unavailable: The replica is installing a Raft snapshot.
+            Corruption: The replica is damaged.
         """
         ...
 

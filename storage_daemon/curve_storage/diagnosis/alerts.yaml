@@ -156,6 +156,17 @@ CurveLocalVolumesUnavailable:
   diagnosis: >-
     `curve status` names the pool, the cause and the PVCs. The metric `curve_volume_local_fault` lists them all.
 
+CurveDataRescued:
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason="data_rescued"})
+  for: 0s
+  severity: warning
+  summary: Rescued data may lack its last writes.
+  meaning: Disks were declared lost, and some copysets continue from a minority of their replicas.
+  impact: Volumes and file systems may lack acknowledged writes, by a different amount in each of their parts.
+  diagnosis: >-
+    `curve doctor` names the PVCs. See
+    [Rescue from a minority](../concepts/consistency-and-durability.md#rescue-from-a-minority).
+
 CurveVolumesDamaged:
   expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
   for: 0s
@@ -188,7 +199,7 @@ CurveRedundancyReduced:
 CurveDiskOffline:
   expr: |-
     max by (curve_cluster, kind, disk, node) (curve_disk_up) == 0
-    and on (curve_cluster) curve_cluster_health_reason{reason=~"chunkserver_unstable|chunkserver_offline|disk_error"}
+    and on (curve_cluster) curve_cluster_health_reason{reason=~"chunkserver_unstable|chunkserver_offline|disk_error|disk_erased"}
   for: 5m
   severity: warning
   summary: The {{ $labels.kind }} {{ $labels.disk }} on node {{ $labels.node }} is down.

@@ -211,7 +211,9 @@ copyset_unavailable:
   link: replicas
   summary: Some data has no quorum, so its I/O waits.
   explains: [volume_stalled, attach_failed, mount_failed, unsent_writes_old, resource_not_serving, maintenance_failing]
-  remedy: Start the chunkservers or metaservers that are down, and do not erase their disks.
+  remedy: >-
+    Start the chunkservers or metaservers that are down, and do not erase their disks. If they are permanently lost, run
+    `curve rescue`.
   runbook: CurveDataUnavailable
 local_volumes_unavailable:
   effect: may_block
@@ -223,6 +225,14 @@ local_volumes_unavailable:
     Bring the node or disk back, or free up space on it. If it is permanently lost,
     [give up its volumes](../how-to/pools.md#recover-from-a-lost-local-disk) with `curve pool abandon`.
   runbook: CurveLocalVolumesUnavailable
+data_rescued:
+  effect: degraded
+  link: replicas
+  summary: Data was rescued from a minority of its replicas, and may lack its last writes.
+  remedy: >-
+    Let the applications check their data, and run `curve fs fsck` on each file system, or restore a backup. Then run
+    `curve rescue --accept`.
+  runbook: CurveDataRescued
 volumes_damaged:
   effect: degraded
   link: replicas
@@ -373,20 +383,29 @@ high_latency:
   remedy: Check the CPU and the network of the nodes, or reduce the number of concurrent requests.
   runbook: how-to/diagnose.md#why-is-a-pvc-slow
 
+disk_erased:
+  effect: degraded
+  link: disks
+  summary: A disk was erased or replaced.
+  headline: ["Disk {} was erased or replaced.", "Disks {} were erased or replaced."]
+  explains: &without_disk
+    [copyset_unavailable, copyset_degraded, recovery_stuck, drain_stuck, pod_not_ready, metrics_unreachable]
+  detail: An empty disk has registered in its place. Data that still has a quorum is rebuilt without a command.
+  remedy: Unless you can put its data back, declare it lost with `curve rescue`, which first shows what would be lost.
+  runbook: CurveDiskOffline
 disk_error:
   effect: degraded
   link: disks
   summary: A disk has failed.
   headline: ["Disk {} has failed.", "Disks {} have failed."]
-  explains: &without_disk
-    [copyset_unavailable, copyset_degraded, recovery_stuck, drain_stuck, pod_not_ready, metrics_unreachable]
+  explains: *without_disk
   detail: >-
     Its chunkserver is down, a write has hung for {hung_minutes:g} minutes, or the disk has failed {failures} times in
     {failure_days} days. Its replicas are moved to other disks that can take them, unless several disks reported
     errors at the same time.
   remedy: >-
     If several disks have failed together, look for a common cause. Otherwise,
-    [replace the disk](../how-to/nodes-and-disks.md#replace-a-disk).
+    [replace the disk](../how-to/nodes-and-disks.md#replace-a-disk). If data has no quorum left, run `curve rescue`.
   runbook: CurveDiskFailing
 chunkserver_offline:
   <<: &offline
@@ -399,13 +418,13 @@ chunkserver_offline:
   detail: It has been down so long that Curve rebuilds its replicas, if other disks in suitable zones have room.
   remedy: >-
     Restart it, [recover its node](../how-to/recover-from-node-failure.md) or [remove it](../how-to/nodes-and-disks.md#remove-a-disk-or-node).
-    Without Kubernetes, remove it with `curve chunkserver drain`.
+    Without Kubernetes, remove it with `curve chunkserver drain`. If data has no quorum left, run `curve rescue`.
 chunkserver_unstable:
   <<: *offline
   summary: A disk has stopped sending heartbeats.
   headline: ["Disk {} has stopped sending heartbeats.", "Disks {} have stopped sending heartbeats."]
   explains: *without_disk
-  remedy: Check its pod and its node, and restart it.
+  remedy: Check its pod and its node, and restart it. If it is lost for good and data has no quorum, run `curve rescue`.
 replica_behind:
   <<: &redundancy
     effect: degraded

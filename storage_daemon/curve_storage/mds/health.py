@@ -31,6 +31,7 @@ from curve_storage.mds.health_checks.reason import (
     HealthReason,
     join_truncated,
     list_copysets,
+    list_volumes,
     local_pool_id,
     merge_by_disk,
 )
@@ -38,6 +39,7 @@ from curve_storage.mds.master_keys import encrypted_filesystems, encrypted_volum
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.space_reserve import SpaceReserve
+from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import format_size
 from curve_storage.untrusted import shell_word
@@ -129,6 +131,7 @@ class ClusterHealth:
             *check_local_pools(context, survey, reserve),
             *check_local_disks(context, in_use, now),
             *check_corrupt_blocks(context, in_use),
+            *_check_rescued_data(context),
             *_check_space(context, reserve),
             *_check_clocks(context),
             *_check_keys(context),
@@ -191,6 +194,27 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
             f"{list_copysets(unknown)}. Their replicas on chunkservers "
             f"{join_truncated(list(map(str, holders)))} are kept. To recover the data, start all their members and "
             "run: curve metadata restore --in-place --force. To give it up, drain those chunkservers",
+        )
+
+
+def _check_rescued_data(context: MdsContext) -> Iterable[HealthReason]:
+    """Report the volumes and file systems that may have lost writes in a rescue, until that is accepted."""
+    tables = context.tables
+    volumes = [entry for each in sorted(tables.rescued_volumes) if not (entry := tables.entries[each]).is_deleted]
+    filesystems = [each.name for each in tables.filesystems.values() if each.rescued_ms]
+    names = [list_volumes(context, volumes)] if volumes else []
+    if filesystems:
+        names.append(f"the file systems {join_truncated(filesystems)}")
+    if any(isinstance(each.holder, ObjectServerHolder) for each in volumes):
+        names.append("the shared files whose contents are in these volumes")
+    if names:
+        waiting = sum(each.needs_repair for each in volumes)
+        progress = f"; {waiting} volumes cannot be used until the rescue has finished" if waiting else ""
+        yield HealthReason(
+            "data_rescued",
+            f"{' and '.join(names)} continue from a minority of their replicas, and may LACK their last writes"
+            f"{progress}. {remedy('data_rescued')}",
+            volume_ids=tuple(each.id for each in volumes),
         )
 
 

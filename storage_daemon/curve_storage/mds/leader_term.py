@@ -37,6 +37,9 @@ from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.health import ClusterHealth
 from curve_storage.mds.master_keys import MasterKeys
 from curve_storage.mds.pool_space import PoolSpace
+from curve_storage.mds.rescue.filesystems import FilesystemRescue
+from curve_storage.mds.rescue.procedure import RescueProcedure
+from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.scheduler_loop import SchedulerLoop
@@ -87,6 +90,7 @@ log = logs.get("mds.term")
 
 EXPIRY_INTERVAL = 1.0
 CLEANING_INTERVAL = 2.0
+RESCUE_INTERVAL = 1.0
 BACKGROUND_PAUSE_FACTOR = 5.0
 """A background task pauses for at least this multiple of the duration of its last run."""
 
@@ -186,13 +190,25 @@ class LeaderTerm:
         self.pool_deletion = PoolDeletion(self.context, self.pools, self.space)
         self.pool_abandonment = PoolAbandonment(self.context, self.namespace, self.space)
         self.scheduler_loop = SchedulerLoop(self.context)
+        self.filesystems = FilesystemRegistry(self.context, self.pools)
+        self.rescue = RescueProcedure(
+            self.context,
+            transport,
+            VolumeRescue(self.context, caller, self.sessions, self.allocations, cuts, self.facts),
+            FilesystemRescue(self.context, self.filesystems),
+        )
         self.heartbeats = HeartbeatHandler(
-            self.context, self.topology, self.admin_states, self.version_guard, self.meter, self.scheduler_loop.wake.set
+            self.context,
+            self.topology,
+            self.admin_states,
+            self.version_guard,
+            self.meter,
+            self.rescue,
+            self.scheduler_loop.wake.set,
         )
         self._replace_isolated_leaders = partial(isolated_leaders.replace_isolated_leaders, self.context, caller)
         self.purger = TrashPurger(self.context, self.pools, self.space, self.namespace)
         self.garbage_collector = VolumeGarbageCollector(self.context, caller, self.purger, self.facts)
-        self.filesystems = FilesystemRegistry(self.context, self.pools)
         self.mounts = Mounts(self.context, self.filesystems)
         self.refusals = Refusals(self.context)
         self.key_rotation = key_rotation.KeyRotation(self.context, caller, self.facts, self.filesystems)
@@ -265,6 +281,9 @@ class LeaderTerm:
         self._spawn(self._loop("trash", SEGMENT_LIMIT_INTERVAL, self.purger.limit_trashed_segments))
         self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
         self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, self._replace_isolated_leaders))
+        # A restore waits for copysets that only a rescue can bring back, and the confirmation waits for the restore.
+        is_restoring = self.restore.running
+        self._spawn(self._loop("rescue", RESCUE_INTERVAL, self.rescue.run_once, unconfirmed=is_restoring))
 
     def _restart_timers(self) -> None:
         self.sessions.start()
@@ -362,15 +381,17 @@ class LeaderTerm:
         wake: asyncio.Event | None = None,
         *,
         refused: bool = False,
+        unconfirmed: bool = False,
     ) -> None:
         """Run a background task every `interval` seconds, or as soon as `wake` is set.
 
         The loop ends with the leadership term, or when the metadata in etcd is found to be outdated. With `refused`, it
-        instead runs only for as long as the metadata is considered outdated.
+        instead runs only for as long as the metadata is considered outdated. With `unconfirmed`, it starts before the
+        chunkservers have confirmed the metadata.
         """
         # The error means that the metadata was refused, which the `until` condition below deals with.
         with suppress(CurveError):
-            await self.version_guard.wait_confirmed(math.inf)
+            await self.version_guard.wait_confirmed(0 if unconfirmed else math.inf)
         cooldown = 0.0
 
         async def run_once() -> None:

@@ -226,6 +226,34 @@ POOL_KIND_META: PoolKind.ValueType  # 1
 """Metadata of file systems, on metaservers."""
 Global___PoolKind: _TypeAlias = PoolKind  # noqa: Y015
 
+class _RescueOutcome:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RescueOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RescueOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    RESCUE_OUTCOME_QUORUM: _RescueOutcome.ValueType  # 0
+    """It keeps its quorum, and loses nothing."""
+    RESCUE_OUTCOME_SURVIVOR: _RescueOutcome.ValueType  # 1
+    """It continues from its most current replica, which may lack acknowledged writes."""
+    RESCUE_OUTCOME_WAITING: _RescueOutcome.ValueType  # 2
+    """It waits for members that are down, but not declared lost."""
+    RESCUE_OUTCOME_NO_SURVIVOR: _RescueOutcome.ValueType  # 3
+    """It has no replica left."""
+
+class RescueOutcome(_RescueOutcome, metaclass=_RescueOutcomeEnumTypeWrapper):
+    """What becomes of a copyset that has a member on a lost disk."""
+
+RESCUE_OUTCOME_QUORUM: RescueOutcome.ValueType  # 0
+"""It keeps its quorum, and loses nothing."""
+RESCUE_OUTCOME_SURVIVOR: RescueOutcome.ValueType  # 1
+"""It continues from its most current replica, which may lack acknowledged writes."""
+RESCUE_OUTCOME_WAITING: RescueOutcome.ValueType  # 2
+"""It waits for members that are down, but not declared lost."""
+RESCUE_OUTCOME_NO_SURVIVOR: RescueOutcome.ValueType  # 3
+"""It has no replica left."""
+Global___RescueOutcome: _TypeAlias = RescueOutcome  # noqa: Y015
+
 class _ConfigChangeState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -345,6 +373,7 @@ class Volume(_message.Message):
     MASTER_KEY_FIELD_NUMBER: _builtins.int
     IS_KEY_MISSING_FIELD_NUMBER: _builtins.int
     PROPERTIES_FIELD_NUMBER: _builtins.int
+    RESCUED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -378,6 +407,8 @@ class Volume(_message.Message):
     """The name of the key in the keyring that is needed to open an encrypted volume."""
     is_key_missing: _builtins.bool
     """The keyring lacks `master_key`, so the volume cannot be opened."""
+    rescued_ms: _builtins.int
+    """When a rescue may have taken writes from it. 0 once an administrator has accepted that."""
     @_builtins.property
     def holder(self) -> Global___Holder:
         """Not set if it is not attached. For a shared volume, the node that has write ownership, if any."""
@@ -444,10 +475,11 @@ class Volume(_message.Message):
         master_key: _builtins.str = ...,
         is_key_missing: _builtins.bool = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        rescued_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "holder", b"holder", "id", b"id", "is_key_missing", b"is_key_missing", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "holder", b"holder", "id", b"id", "is_key_missing", b"is_key_missing", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "rescued_ms", b"rescued_ms", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1626,6 +1658,7 @@ class ChunkServer(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     SCATTER_WIDTH_FIELD_NUMBER: _builtins.int
     PROCESS_IDS_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     uuid: _builtins.str
     address: _builtins.str
@@ -1648,6 +1681,8 @@ class ChunkServer(_message.Message):
     level: _builtins.int
     scatter_width: _builtins.int
     """The number of others with which it shares a copyset."""
+    lost: _builtins.bool
+    """An administrator has declared it lost. It is also retired."""
     @_builtins.property
     def process_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The IDs under which its processes are members of copysets."""
@@ -1676,10 +1711,11 @@ class ChunkServer(_message.Message):
         level: _builtins.int = ...,
         scatter_width: _builtins.int = ...,
         process_ids: _abc.Iterable[_builtins.int] | None = ...,
+        lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "online", b"online", "pool", b"pool", "process_ids", b"process_ids", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "lost", b"lost", "online", b"online", "pool", b"pool", "process_ids", b"process_ids", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1743,6 +1779,7 @@ class RegisterChunkServerRequest(_message.Message):
     PROCESS_FIELD_NUMBER: _builtins.int
     FIRST_PROCESS_ID_FIELD_NUMBER: _builtins.int
     FIRST_PROCESS_SECRET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     uuid: _builtins.str
     """From the identity file on the disk."""
     secret: _builtins.str
@@ -1768,6 +1805,8 @@ class RegisterChunkServerRequest(_message.Message):
     """
     first_process_id: _builtins.int
     first_process_secret: _builtins.str
+    name: _builtins.str
+    """The daemon's configured name."""
     @_builtins.property
     def mark(self) -> Global___MetadataMark:
         """Names the cluster that the disk belongs to. Empty for a new disk."""
@@ -1793,10 +1832,11 @@ class RegisterChunkServerRequest(_message.Message):
         process: _builtins.int = ...,
         first_process_id: _builtins.int = ...,
         first_process_secret: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "disk_path", b"disk_path", "disk_type", b"disk_type", "first_process_id", b"first_process_id", "first_process_secret", b"first_process_secret", "kept_ms", b"kept_ms", "kind", b"kind", "level", b"level", "mark", b"mark", "pool", b"pool", "process", b"process", "secret", b"secret", "server", b"server", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "disk_path", b"disk_path", "disk_type", b"disk_type", "first_process_id", b"first_process_id", "first_process_secret", b"first_process_secret", "kept_ms", b"kept_ms", "kind", b"kind", "level", b"level", "mark", b"mark", "name", b"name", "pool", b"pool", "process", b"process", "secret", b"secret", "server", b"server", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1809,19 +1849,23 @@ class RegisterChunkServerReply(_message.Message):
     CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     chunkserver_id: _builtins.int
     secret: _builtins.str
     cluster_id: _builtins.str
+    lost: _builtins.bool
+    """The disk was declared lost, and must never serve again."""
     def __init__(
         self,
         *,
         chunkserver_id: _builtins.int = ...,
         secret: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
+        lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "cluster_id", b"cluster_id", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkserver_id", b"chunkserver_id", "cluster_id", b"cluster_id", "lost", b"lost", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1904,6 +1948,189 @@ class AbandonPoolReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AbandonPoolReply: _TypeAlias = AbandonPoolReply  # noqa: Y015
+
+@_typing.final
+class RescueRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISKS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    """Only check the request, and describe its effects."""
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IDs, addresses or names of disks, or names of nodes. A name selects only disks that are gone. With none, the reply
+        describes the disks that are lost already.
+        """
+
+    def __init__(
+        self,
+        *,
+        disks: _abc.Iterable[_builtins.str] | None = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disks", b"disks", "dry_run", b"dry_run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RescueRequest: _TypeAlias = RescueRequest  # noqa: Y015
+
+@_typing.final
+class RescuedCopyset(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_ID_FIELD_NUMBER: _builtins.int
+    COPYSET_ID_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    SURVIVOR_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    MISSING_ENTRIES_FIELD_NUMBER: _builtins.int
+    pool_id: _builtins.int
+    copyset_id: _builtins.int
+    outcome: Global___RescueOutcome.ValueType
+    survivor: _builtins.int
+    """The disk with the most current replica."""
+    missing_entries: _builtins.int
+    """How many committed log entries the survivor lacked when the lost disks last reported. It may lack later ones too.
+    Not set if this MDS has no report from their leader.
+    """
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The disks for which it waits."""
+
+    def __init__(
+        self,
+        *,
+        pool_id: _builtins.int = ...,
+        copyset_id: _builtins.int = ...,
+        outcome: Global___RescueOutcome.ValueType = ...,
+        survivor: _builtins.int = ...,
+        awaited: _abc.Iterable[_builtins.int] | None = ...,
+        missing_entries: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_missing_entries", b"_missing_entries", "missing_entries", b"missing_entries"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missing_entries", b"_missing_entries", "awaited", b"awaited", "copyset_id", b"copyset_id", "missing_entries", b"missing_entries", "outcome", b"outcome", "pool_id", b"pool_id", "survivor", b"survivor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__missing_entries: _TypeAlias = _typing.Literal["missing_entries"]  # noqa: Y015
+    _WhichOneofArgType__missing_entries: _TypeAlias = _typing.Literal["_missing_entries", b"_missing_entries"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__missing_entries) -> _WhichOneofReturnType__missing_entries | None: ...
+
+Global___RescuedCopyset: _TypeAlias = RescuedCopyset  # noqa: Y015
+
+@_typing.final
+class RescuedData(_message.Message):
+    """A volume or file system with data in copysets that lose their quorum."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    WITH_SURVIVOR_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    WITHOUT_SURVIVOR_FIELD_NUMBER: _builtins.int
+    HOLDS_OBJECTS_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    name: _builtins.str
+    """The path of a volume, or the name of a file system."""
+    claim: _builtins.str
+    """The PVC of a volume, as NAMESPACE/NAME, if it has one."""
+    with_survivor: _builtins.int
+    """How many of its copysets have each outcome."""
+    waiting: _builtins.int
+    without_survivor: _builtins.int
+    holds_objects: _builtins.bool
+    """An object server keeps the contents of shared files in the volume."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        name: _builtins.str = ...,
+        claim: _builtins.str = ...,
+        with_survivor: _builtins.int = ...,
+        waiting: _builtins.int = ...,
+        without_survivor: _builtins.int = ...,
+        holds_objects: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "holds_objects", b"holds_objects", "id", b"id", "name", b"name", "waiting", b"waiting", "with_survivor", b"with_survivor", "without_survivor", b"without_survivor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RescuedData: _TypeAlias = RescuedData  # noqa: Y015
+
+@_typing.final
+class RescueReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISKS_FIELD_NUMBER: _builtins.int
+    COPYSETS_FIELD_NUMBER: _builtins.int
+    COPYSETS_WITH_QUORUM_FIELD_NUMBER: _builtins.int
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    FILESYSTEMS_FIELD_NUMBER: _builtins.int
+    CANDIDATES_FIELD_NUMBER: _builtins.int
+    copysets_with_quorum: _builtins.int
+    @_builtins.property
+    def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChunkServer]:
+        """The disks that the request names, including those that are lost already."""
+
+    @_builtins.property
+    def copysets(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedCopyset]:
+        """Those whose outcome is not QUORUM."""
+
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedData]: ...
+    @_builtins.property
+    def filesystems(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedData]: ...
+    @_builtins.property
+    def candidates(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChunkServer]:
+        """The other disks that are down or have failed."""
+
+    def __init__(
+        self,
+        *,
+        disks: _abc.Iterable[Global___ChunkServer] | None = ...,
+        copysets: _abc.Iterable[Global___RescuedCopyset] | None = ...,
+        copysets_with_quorum: _builtins.int = ...,
+        volumes: _abc.Iterable[Global___RescuedData] | None = ...,
+        filesystems: _abc.Iterable[Global___RescuedData] | None = ...,
+        candidates: _abc.Iterable[Global___ChunkServer] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["candidates", b"candidates", "copysets", b"copysets", "copysets_with_quorum", b"copysets_with_quorum", "disks", b"disks", "filesystems", b"filesystems", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RescueReply: _TypeAlias = RescueReply  # noqa: Y015
+
+@_typing.final
+class AcceptRescueReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUMES_FIELD_NUMBER: _builtins.int
+    FILESYSTEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def filesystems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        volumes: _abc.Iterable[_builtins.str] | None = ...,
+        filesystems: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystems", b"filesystems", "volumes", b"volumes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AcceptRescueReply: _TypeAlias = AcceptRescueReply  # noqa: Y015
 
 @_typing.final
 class CreatePoolRequest(_message.Message):
@@ -2480,6 +2707,9 @@ class CopysetReport(_message.Message):
     BEHIND_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     CHANGE_PROGRESS_FIELD_NUMBER: _builtins.int
+    OUTGOING_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
     pool_id: _builtins.int
     copyset_id: _builtins.int
     leader: _builtins.bool
@@ -2498,6 +2728,9 @@ class CopysetReport(_message.Message):
     """From the leader of a block copyset: the bytes of its replica."""
     change_progress: _builtins.int
     """From the leader: a number that increases while the running membership change copies data or waits for its turn."""
+    last_term: _builtins.int
+    """The end of its log. Like `applied`, a change of these is not reported at once, except during a rescue."""
+    last_index: _builtins.int
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -2509,6 +2742,10 @@ class CopysetReport(_message.Message):
     @_builtins.property
     def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """From the leader: voters that lack committed entries and are not catching up."""
+
+    @_builtins.property
+    def outgoing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """During joint consensus, the old voters."""
 
     def __init__(
         self,
@@ -2530,10 +2767,13 @@ class CopysetReport(_message.Message):
         behind: _abc.Iterable[_builtins.int] | None = ...,
         size: _builtins.int | None = ...,
         change_progress: _builtins.int = ...,
+        outgoing: _abc.Iterable[_builtins.int] | None = ...,
+        last_term: _builtins.int = ...,
+        last_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size", b"_size", "size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size", b"_size", "applied", b"applied", "behind", b"behind", "change", b"change", "change_error", b"change_error", "change_progress", b"change_progress", "copyset_id", b"copyset_id", "corrupt", b"corrupt", "epoch", b"epoch", "halted", b"halted", "halted_ms", b"halted_ms", "leader", b"leader", "learners", b"learners", "pool_id", b"pool_id", "size", b"size", "term", b"term", "unreached", b"unreached", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size", b"_size", "applied", b"applied", "behind", b"behind", "change", b"change", "change_error", b"change_error", "change_progress", b"change_progress", "copyset_id", b"copyset_id", "corrupt", b"corrupt", "epoch", b"epoch", "halted", b"halted", "halted_ms", b"halted_ms", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "learners", b"learners", "outgoing", b"outgoing", "pool_id", b"pool_id", "size", b"size", "term", b"term", "unreached", b"unreached", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size: _TypeAlias = _typing.Literal["size"]  # noqa: Y015
     _WhichOneofArgType__size: _TypeAlias = _typing.Literal["_size", b"_size"]  # noqa: Y015
@@ -2566,6 +2806,7 @@ class HeartbeatRequest(_message.Message):
     NOW_MS_FIELD_NUMBER: _builtins.int
     KEPT_MS_FIELD_NUMBER: _builtins.int
     DAMAGED_VOLUMES_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     chunkserver_id: _builtins.int
     secret: _builtins.str
     address: _builtins.str
@@ -2599,6 +2840,10 @@ class HeartbeatRequest(_message.Message):
     def damaged_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The volumes with bad blocks of which this disk has the only replica."""
 
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members that this one ignores, because they were declared lost."""
+
     def __init__(
         self,
         *,
@@ -2623,10 +2868,11 @@ class HeartbeatRequest(_message.Message):
         now_ms: _builtins.int = ...,
         kept_ms: _builtins.int = ...,
         damaged_volumes: _abc.Iterable[_builtins.int] | None = ...,
+        lost: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "copysets", b"copysets", "damaged_volumes", b"damaged_volumes", "disk", b"disk", "disk_message", b"disk_message", "failure", b"failure", "format_percent", b"format_percent", "full", b"full", "kept_ms", b"kept_ms", "level", b"level", "mark", b"mark", "now_ms", b"now_ms", "read_bps", b"read_bps", "read_iops", b"read_iops", "secret", b"secret", "used", b"used", "version", b"version", "write_bps", b"write_bps", "write_iops", b"write_iops"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "capacity", b"capacity", "chunkserver_id", b"chunkserver_id", "copysets", b"copysets", "damaged_volumes", b"damaged_volumes", "disk", b"disk", "disk_message", b"disk_message", "failure", b"failure", "format_percent", b"format_percent", "full", b"full", "kept_ms", b"kept_ms", "level", b"level", "lost", b"lost", "mark", b"mark", "now_ms", b"now_ms", "read_bps", b"read_bps", "read_iops", b"read_iops", "secret", b"secret", "used", b"used", "version", b"version", "write_bps", b"write_bps", "write_iops", b"write_iops"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2679,6 +2925,8 @@ class CopysetOrder(_message.Message):
         """Leader only: replace `old` with `target` by joint consensus."""
         DELETE_COPYSET: CopysetOrder._Kind.ValueType  # 6
         """The pool was deleted. Delete the local replica, even if it is the leader."""
+        RESCUE: CopysetOrder._Kind.ValueType  # 7
+        """Become the only voter, with `epoch` and in `term`, unless the replica has that epoch."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     CREATE: CopysetOrder.Kind.ValueType  # 0
@@ -2695,6 +2943,28 @@ class CopysetOrder(_message.Message):
     """Leader only: replace `old` with `target` by joint consensus."""
     DELETE_COPYSET: CopysetOrder.Kind.ValueType  # 6
     """The pool was deleted. Delete the local replica, even if it is the leader."""
+    RESCUE: CopysetOrder.Kind.ValueType  # 7
+    """Become the only voter, with `epoch` and in `term`, unless the replica has that epoch."""
+
+    @_typing.final
+    class VolumeEpochsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     KIND_FIELD_NUMBER: _builtins.int
     POOL_ID_FIELD_NUMBER: _builtins.int
@@ -2703,6 +2973,9 @@ class CopysetOrder(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     OLD_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    VOLUME_EPOCHS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
     kind: Global___CopysetOrder.Kind.ValueType
     pool_id: _builtins.int
     copyset_id: _builtins.int
@@ -2710,8 +2983,14 @@ class CopysetOrder(_message.Message):
     """The configuration epoch to which the order applies. In any other it is ignored."""
     target: _builtins.int
     old: _builtins.int
+    term: _builtins.int
+    """The rest is for RESCUE. The survivor fences these clients before it serves any request."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def volume_epochs(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]: ...
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedPartition]: ...
     def __init__(
         self,
         *,
@@ -2722,14 +3001,43 @@ class CopysetOrder(_message.Message):
         target: _builtins.int = ...,
         old: _builtins.int = ...,
         members: _abc.Iterable[_builtins.int] | None = ...,
+        term: _builtins.int = ...,
+        volume_epochs: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        partitions: _abc.Iterable[Global___RescuedPartition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copyset_id", b"copyset_id", "epoch", b"epoch", "kind", b"kind", "members", b"members", "old", b"old", "pool_id", b"pool_id", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copyset_id", b"copyset_id", "epoch", b"epoch", "kind", b"kind", "members", b"members", "old", b"old", "partitions", b"partitions", "pool_id", b"pool_id", "target", b"target", "term", b"term", "volume_epochs", b"volume_epochs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CopysetOrder: _TypeAlias = CopysetOrder  # noqa: Y015
+
+@_typing.final
+class RescuedPartition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILESYSTEM_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    MOUNTS_FIELD_NUMBER: _builtins.int
+    filesystem: _builtins.int
+    number: _builtins.int
+    @_builtins.property
+    def mounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        filesystem: _builtins.int = ...,
+        number: _builtins.int = ...,
+        mounts: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "mounts", b"mounts", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RescuedPartition: _TypeAlias = RescuedPartition  # noqa: Y015
 
 @_typing.final
 class HeartbeatReply(_message.Message):
@@ -2765,6 +3073,7 @@ class HeartbeatReply(_message.Message):
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     BLOCKED_VOLUMES_FIELD_NUMBER: _builtins.int
     NEARLY_FULL_DISKS_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     want_full: _builtins.bool
     retired: _builtins.bool
     quiet_ms: _builtins.int
@@ -2789,6 +3098,10 @@ class HeartbeatReply(_message.Message):
 
     @_builtins.property
     def nearly_full_disks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members that were declared lost and are missing from the request's `lost`."""
+
     def __init__(
         self,
         *,
@@ -2802,10 +3115,11 @@ class HeartbeatReply(_message.Message):
         cluster_level: _builtins.int = ...,
         blocked_volumes: _abc.Iterable[_builtins.int] | None = ...,
         nearly_full_disks: _abc.Iterable[_builtins.int] | None = ...,
+        lost: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "blocked_volumes", b"blocked_volumes", "cluster_level", b"cluster_level", "mark", b"mark", "nearly_full_disks", b"nearly_full_disks", "now_ms", b"now_ms", "orders", b"orders", "quiet_ms", b"quiet_ms", "retired", b"retired", "want_full", b"want_full"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "blocked_volumes", b"blocked_volumes", "cluster_level", b"cluster_level", "lost", b"lost", "mark", b"mark", "nearly_full_disks", b"nearly_full_disks", "now_ms", b"now_ms", "orders", b"orders", "quiet_ms", b"quiet_ms", "retired", b"retired", "want_full", b"want_full"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -857,6 +857,16 @@ class TopologyStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.FromString,
                 _registered_method=True)
+        self.Rescue = channel.unary_unary(
+                '/curve.mds.v1.Topology/Rescue',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.RescueRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.RescueReply.FromString,
+                _registered_method=True)
+        self.AcceptRescue = channel.unary_unary(
+                '/curve.mds.v1.Topology/AcceptRescue',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.AcceptRescueReply.FromString,
+                _registered_method=True)
         self.ListPools = channel.unary_unary(
                 '/curve.mds.v1.Topology/ListPools',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
@@ -917,6 +927,20 @@ class TopologyServicer:
 
     def AbandonPool(self, request, context):
         """Deletes a local pool that has lost a disk, with all its volumes and snapshots.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Rescue(self, request, context):
+        """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptRescue(self, request, context):
+        """Stops reporting the volumes and file systems that may have lost writes in a rescue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -986,6 +1010,16 @@ def add_TopologyServicer_to_server(servicer, server):
                     servicer.AbandonPool,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.SerializeToString,
+            ),
+            'Rescue': grpc.unary_unary_rpc_method_handler(
+                    servicer.Rescue,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.RescueRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.RescueReply.SerializeToString,
+            ),
+            'AcceptRescue': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptRescue,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.AcceptRescueReply.SerializeToString,
             ),
             'ListPools': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPools,
@@ -1131,6 +1165,60 @@ class Topology:
             '/curve.mds.v1.Topology/AbandonPool',
             curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Rescue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Topology/Rescue',
+            curve__storage_dot_proto_dot_mds__pb2.RescueRequest.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.RescueReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptRescue(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Topology/AcceptRescue',
+            curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.AcceptRescueReply.FromString,
             options,
             channel_credentials,
             insecure,

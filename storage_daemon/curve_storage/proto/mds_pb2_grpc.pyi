@@ -214,6 +214,10 @@ class TopologyStub:
     DeletePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]
     AbandonPool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AbandonPoolRequest, _mds_pb2.AbandonPoolReply]
     """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
+    Rescue: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RescueRequest, _mds_pb2.RescueReply]
+    """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica."""
+    AcceptRescue: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.AcceptRescueReply]
+    """Stops reporting the volumes and file systems that may have lost writes in a rescue."""
     ListPools: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]
     ListServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]
     ListChunkServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]
@@ -230,6 +234,10 @@ class TopologyAsyncStub(TopologyStub):
     DeletePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]  # type: ignore[assignment]
     AbandonPool: _aio.UnaryUnaryMultiCallable[_mds_pb2.AbandonPoolRequest, _mds_pb2.AbandonPoolReply]  # type: ignore[assignment]
     """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
+    Rescue: _aio.UnaryUnaryMultiCallable[_mds_pb2.RescueRequest, _mds_pb2.RescueReply]  # type: ignore[assignment]
+    """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica."""
+    AcceptRescue: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.AcceptRescueReply]  # type: ignore[assignment]
+    """Stops reporting the volumes and file systems that may have lost writes in a rescue."""
     ListPools: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]  # type: ignore[assignment]
     ListServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]  # type: ignore[assignment]
     ListChunkServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]  # type: ignore[assignment]
@@ -267,6 +275,22 @@ class TopologyServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.AbandonPoolReply, _abc.Awaitable[_mds_pb2.AbandonPoolReply]]:
         """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
+
+    @_abc_1.abstractmethod
+    def Rescue(
+        self,
+        request: _mds_pb2.RescueRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.RescueReply, _abc.Awaitable[_mds_pb2.RescueReply]]:
+        """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica."""
+
+    @_abc_1.abstractmethod
+    def AcceptRescue(
+        self,
+        request: _mds_pb2.Empty,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.AcceptRescueReply, _abc.Awaitable[_mds_pb2.AcceptRescueReply]]:
+        """Stops reporting the volumes and file systems that may have lost writes in a rescue."""
 
     @_abc_1.abstractmethod
     def ListPools(

@@ -16,9 +16,10 @@ import contextlib
 import os
 import random
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
+import msgspec
 from prometheus_client.registry import Collector
 
 from curve_storage.aio.tasks import TaskSet
@@ -40,6 +41,7 @@ from curve_storage.replica_server.disk.address_book import AddressBook
 from curve_storage.replica_server.disk.errors import is_disk_fault
 from curve_storage.replica_server.disk.failure_record import FILE as LAST_FAILURE
 from curve_storage.replica_server.disk.failure_record import DiskFailureReporter
+from curve_storage.replica_server.disk.lost_members import LostMembers, declared_lost_error
 from curve_storage.replica_server.disk.metadata_version import FILE as METADATA_MARK
 from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
 from curve_storage.replica_server.heartbeat.registration import DiskProcess, register, wait_for_first_process
@@ -60,6 +62,8 @@ from curve_storage.wire.token import Keyring, TokenVerifier
 
 _IO_THREADS = 4
 _POLL = 0.02
+_NOTICE_SECONDS = 1.0
+"""The timeout of a notice to a lost member, and the pause before the next one."""
 
 _info = metrics.gauge("curve_replica_server_info", "Always 1; identifies this server's disk", ("disk", "kind"))
 log = logs.get("daemon")
@@ -111,13 +115,16 @@ class ReplicaDaemon:
         self._on_failed = on_failed
         self._tasks = TaskSet(self._on_task_done)
         self._stopping = False
+        self._notifying: set[int] = set()
+        """The lost members that are being told so."""
 
     # ---- start
 
     async def open(self) -> None:
         """Lock the data directory, load the disk's identity and start the HTTP endpoint.
 
-        Raises CurveError if the directory has foreign content or is locked, or if the address is in use.
+        Raises CurveError if the directory has foreign content or is locked, if the disk was declared lost, or if the
+        address is in use.
         """
         config = self.config
         self.loop = asyncio.get_running_loop()
@@ -127,6 +134,9 @@ class ReplicaDaemon:
         lock = identity_file.lock(config.data)
         self.closing.callback(os.close, lock)
         self.identity = identity_file.load(config.data)
+        self._lost = LostMembers(config.data)
+        if self.identity.chunkserver_id in self._lost.ids:
+            raise declared_lost_error(self.identity.chunkserver_id, config.data)
         http_host, http_port = split_address(config.http)
         credentials = CredentialFiles(lambda: [config.tls], keyring=config.keyring, count_cleartext=count_accepted)
         http = HttpEndpoint(
@@ -215,6 +225,10 @@ class ReplicaDaemon:
         self.handover = LeaderHandover(self.host, self.channels, self.address_book, self.clock)
         self.closing.push_async_callback(self.handover.stop)
         self.server.handle(MessageType.REPORT, self._report, scope="cluster")
+        self.server.handle(MessageType.LIVE_PEERS, self._list_live_peers, scope="cluster")
+        self.server.handle(MessageType.DECLARED_LOST, self._on_declared_lost, scope="cluster")
+        self.host.ignore_members(self._lost.ids)
+        self.host.on_lost_peer = self._notify_lost_peer
         return self.host
 
     async def replay(self, copysets: Copysets[Any]) -> None:
@@ -244,6 +258,8 @@ class ReplicaDaemon:
         # Heartbeats tell the MDS which members the clients cannot reach, so that it does not make those the leader.
         self.heartbeat.unreached = self.handover.unreached
         self.heartbeat.on_unknown = self._register_after_not_found
+        self.heartbeat.lost = self._lost.ids
+        self.heartbeat.on_lost = self._add_lost
         self.heartbeat.disk_watchdog = self.host.disk_watchdog
         if self._failure_reporter is not None:
             self.heartbeat.failure = self._failure_reporter.failure
@@ -287,6 +303,7 @@ class ReplicaDaemon:
             self.mds, self.config, self.identity, self.mark.stored,
             address=self.address, capacity=self._capacity(), kind=self.kind, kept_ms=self.mark.kept_ms,
             process=self._process.number, first=self._first_process,
+            on_lost=lambda: self._add_lost([self.identity.chunkserver_id]),
         )  # fmt: skip
 
     def _report(self, request: Request) -> None:
@@ -338,6 +355,46 @@ class ReplicaDaemon:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             log.error("a background task failed", exc_info=task.exception())
+
+    # ---- lost members
+
+    def _add_lost(self, members: Iterable[int]) -> None:
+        """Remember that members were declared lost and ignore them, or stop serving if this server is one of them."""
+        if not self._lost.add(members):
+            return
+        own_id = self.identity.chunkserver_id
+        if own_id in self._lost.ids:
+            self.failed(declared_lost_error(own_id, self.config.data))
+        elif self.host is not None and self.heartbeat is not None:
+            self.host.ignore_members(self._lost.ids)
+            self.heartbeat.lost = self._lost.ids
+
+    def _notify_lost_peer(self, member_id: int) -> None:
+        """Tell a lost member that has returned to stop. Otherwise it could serve clients while no MDS is available."""
+
+        async def notify(address: str) -> None:
+            try:
+                with contextlib.suppress(CurveError):
+                    meta = msgspec.msgpack.encode(member_id)
+                    await self.channels.channel(address).call(MessageType.DECLARED_LOST, meta, timeout=_NOTICE_SECONDS)
+                await asyncio.sleep(_NOTICE_SECONDS)
+            finally:
+                self._notifying.discard(member_id)
+
+        # Other lost members and old clients also know it only by the address that it had.
+        if member_id not in self._notifying and (address := self.address_book.address(member_id)):
+            self._notifying.add(member_id)
+            self.start(notify(address))
+
+    def _on_declared_lost(self, request: Request) -> None:
+        request.reply()
+        # The address may have passed to another server.
+        if request.meta == msgspec.msgpack.encode(self.identity.chunkserver_id):
+            self._add_lost([self.identity.chunkserver_id])
+
+    def _list_live_peers(self, request: Request) -> None:
+        assert self.host is not None
+        request.reply(b"", msgspec.msgpack.encode(self.host.list_live_peers()))
 
     # ---- state
 

@@ -91,6 +91,10 @@ class MessageType(IntEnum):
     SNAPSHOT_COMMIT = 51
     # See `wire.inventory`; needs a cluster token. Replicated.
     KEY_RECORDS = 52
+    # Empty; needs a cluster token. The reply's payload is a msgpack list of the members that the server hears from.
+    LIVE_PEERS = 53
+    # The msgpack ID of a member; needs a cluster token. Tells that member that it was declared lost.
+    DECLARED_LOST = 54
 
 
 ONE_WAY: frozenset[int] = frozenset({MessageType.RAFT_BATCH})
@@ -125,6 +129,7 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.FLATTEN: MiB,
     MessageType.LAYER_STATUS: MiB,
     MessageType.USAGE: MiB,
+    MessageType.LIVE_PEERS: MiB,
 }
 """The maximum payload in bytes for requests and replies of each type. Types not listed have no payload."""
 

@@ -61,6 +61,11 @@ CurveLocalVolumesUnavailable:
   - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1
   quiet:
   - curve_cluster_health_reason{reason="local_volumes_unavailable"}: 1 1 1 stale
+CurveDataRescued:
+  firing:
+  - curve_cluster_health_reason{reason="data_rescued"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="volumes_damaged"}: 1
 CurveVolumesDamaged:
   firing:
   - curve_cluster_health_reason{reason="volumes_damaged"}: 1

@@ -19,6 +19,7 @@ from functools import partial
 
 from curve_storage.block.chunkserver import inventory
 from curve_storage.block.chunkserver.config import ChunkServerConfig
+from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.file_opener import pass_leadership_on
 from curve_storage.block.chunkserver.copyset.open_files import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot_sink import CopysetSink
@@ -156,6 +157,9 @@ class ChunkServer:
         )
         heartbeat = daemon.start_heartbeats(self.copysets, store)
         heartbeat.replica_size = store.replica_size
+        heartbeat.orders.rescue_commands = lambda order: [
+            (commands.fence(volume, epoch), b"") for volume, epoch in sorted(order.volume_epochs.items())
+        ]
         # The MDS names the volumes whose snapshots are too large to get more space on nearly full disks.
         heartbeat.on_reply = lambda reply: self.service.space.block(reply.blocked_volumes, reply.nearly_full_disks)
         scrubber = Scrubber(

@@ -46,6 +46,7 @@ CONCURRENT_SEGMENTS = 16
 """The number of segments whose blocks are listed at once. Each takes a round trip, even if nothing has changed."""
 _READ_SIZE = MiB
 _CONCURRENT_READS = 4
+_ALL_BLOCKS = (1 << CHUNK_SIZE // BLOCK_SIZE) - 1
 _OPERATION_NAMES: dict[int, str] = {MessageType.CHUNK_READ: "read", MessageType.CHANGED_BLOCKS: "comparison"}
 
 
@@ -307,6 +308,10 @@ class SnapshotReader:
         """Return the blocks of a segment's chunks that may differ from `base`, or all with data without one."""
         if base is None:
             return await self._query(segment)
+        if base.snapshot.predates_rescue:
+            # The caller's copy of the base may have writes that the copysets have lost, and so no longer know of.
+            present = await self._query(segment)
+            return [replace(each, bitmap=_ALL_BLOCKS, discarded=_ALL_BLOCKS & ~each.bitmap) for each in present]
         chunks = self._chunks_of(segment)
         earlier = base._chunks_of(segment)
         if [group for group, _ in chunks] == [group for group, _ in earlier]:

@@ -122,6 +122,9 @@ class RaftHost:
         self.notice: Callable[[], int] = lambda: 0
         self.notices: dict[int, int] = {}
         self.last_notices: dict[int, int] = {}
+        self.on_lost_peer: Callable[[int], None] = lambda _member_id: None
+        """Called with the ID of a member that was declared lost, whenever it sends a frame. Set it before `start`."""
+        self._lost: frozenset[int] = frozenset()
         self.engine: MultiRaftEngine
         self._directory = directory
         self._pool = pool
@@ -186,6 +189,8 @@ class RaftHost:
             max_frame_bytes=self.config.max_frame_bytes,
             monotonic=self._monotonic,
         )
+        self._transport.lost = self._lost
+        self._transport.on_lost_peer = self.on_lost_peer
         self._sync.start()
         self._running = True
         self._receiver.register(self._server)
@@ -540,6 +545,37 @@ class RaftHost:
     def change_members(self, group: int, voters: tuple[int, ...]) -> None:
         self.engine.raft_of(group).change_members(voters, self._monotonic())
         self.engine.mark_dirty(self.engine.group(group))
+        self.schedule()
+
+    def ignore_members(self, lost: frozenset[int]) -> None:
+        self._lost = lost
+        if not self._running:
+            return
+        self._transport.lost = lost
+        # A leader that hibernates would never notice that its quorum is gone.
+        for group in self.engine.groups.values():
+            if group.raft is not None and not lost.isdisjoint(group.membership.members):
+                group.raft.wake(self._monotonic())
+                self.engine.mark_dirty(group)
+        self.schedule()
+
+    def list_live_peers(self) -> list[int]:
+        """Return the members from which a frame has arrived recently."""
+        peers = self._transport.peers.known.values() if self._running else ()
+        return [peer.member_id for peer in peers if peer.incarnation and not peer.timed_out]
+
+    def rescue(self, group: int, *, term: int, epoch: int, commands: list[tuple[bytes, bytes]]) -> None:
+        raft = self.engine.raft_of(group)
+        replica = self.engine.group(group)
+        if raft.membership.epoch >= epoch:
+            return
+        if replica.installing:
+            raise Unavailable("cannot rescue the replica while it installs a Raft snapshot", where=f"group {group}")
+        log.warning("becoming the only voter of a group that has lost its quorum", group=group, last=raft.log.last)
+        # A snapshot that is still arriving is from the leader of the history that ends here.
+        self._receiver.drop(group)
+        raft.rescue(term=term, epoch=epoch, commands=commands, now=self._monotonic())
+        self.engine.mark_dirty(replica)
         self.schedule()
 
     def transfer_leader(self, group: int, to: int) -> None:

@@ -55,6 +55,10 @@ class RaftTransport:
         self.peers = peers
         self.have_members_changed = True
         """Whether a group or its members have changed since `check_peers` last determined the set of peers."""
+        self.lost: frozenset[int] = frozenset()
+        """The members that were declared lost. Their frames are dropped."""
+        self.on_lost_peer: Callable[[int], None] = lambda _member_id: None
+        """Called for each such frame."""
         self._engine = engine
         self._pool = pool
         self._addresses = addresses
@@ -109,6 +113,9 @@ class RaftTransport:
                 sender=head.source,
                 destination=head.destination,
             )
+            return False
+        if head.source in self.lost:
+            self.on_lost_peer(head.source)
             return False
         if not self.peers.received(head.source, head.incarnation, now, head.notice):
             # The peer has restarted since it sent this frame.

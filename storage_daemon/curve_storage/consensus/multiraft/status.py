@@ -38,6 +38,7 @@ def status_of(group: Group, own_id: int) -> GroupStatus:
         applied=log.applied,
         first_index=log.base + 1,
         last_index=log.last,
+        last_term=log.last_term,
         membership=log.membership,
         match=match,
         change=change.state,

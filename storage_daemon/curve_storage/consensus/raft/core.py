@@ -29,6 +29,7 @@ from collections.abc import Iterable
 
 from curve_storage.consensus.api import Buffer, Membership, Role
 from curve_storage.consensus.config import RaftConfig
+from curve_storage.consensus.entry import COMMAND, CONFIG, LogEntry, pack_membership
 from curve_storage.consensus.raft.clock import NEVER, RaftClock
 from curve_storage.consensus.raft.election import Election
 from curve_storage.consensus.raft.follower import Follower
@@ -492,6 +493,26 @@ class Raft:
         """
         if self._require_leader(now, "can transfer leadership").start_transfer(to):
             self.wake(now)
+
+    def rescue(self, *, term: int, epoch: int, commands: Iterable[tuple[bytes, Buffer]], now: float) -> None:
+        """Make this member the only voter, with all the entries that it has, without the consent of a quorum.
+
+        This breaks Raft's guarantee: entries that only the other members have are lost, even if they were committed.
+        The caller must ensure that those can never form a quorum again, and that none of them has reached `term`.
+
+        `commands` are applied before any request is served. They precede the membership in the log, so that a crash
+        cannot leave it without them.
+        """
+        self.clock.advance(now)
+        log = self.log
+        term = max(term, self.out.term + 1)
+        self._become_follower(term, 0)
+        for header, payload in commands:
+            log.append(LogEntry(log.last + 1, term, COMMAND, header, payload))
+        alone = Membership(voters=(self.member_id,), epoch=epoch)
+        log.append(LogEntry(log.last + 1, term, CONFIG, pack_membership(alone)))
+        self._on_membership()
+        self.campaign()
 
     # --- hibernation -------------------------------------------------------------------------------------------------
 

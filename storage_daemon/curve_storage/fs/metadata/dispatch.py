@@ -11,7 +11,7 @@ committed, and no longer can be, is an *orphan*. The maintenance worker deletes 
 from __future__ import annotations
 
 import errno
-from typing import assert_never
+from typing import Final, assert_never
 
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.ops import (
@@ -72,6 +72,7 @@ from curve_storage.fs.protocol.requests.sessions import (
     RenewMaintenance,
     RenewReply,
     RenewSession,
+    ResumeAfterRescue,
 )
 from curve_storage.fs.protocol.requests.slices import Allocate, Append, SetWriteError, Write
 from curve_storage.fs.protocol.requests.snapshots import (
@@ -99,6 +100,9 @@ from curve_storage.fs.protocol.requests.stores import SetStores
 from curve_storage.fs.protocol.requests.traits import Changes
 from curve_storage.fs.protocol.requests.trash import ExpireTrash, PurgeTrash, RestoreTrash, SetTrashRetention
 
+_INOS_SKIPPED_BY_RESCUE: Final = 1 << 32
+"""More inode numbers than a partition can have issued while one of its replicas was behind."""
+
 
 def run_admin_command(partition: Partition, command: Command) -> Reply:
     """Execute an administrator's command."""
@@ -125,10 +129,12 @@ def run_admin_command(partition: Partition, command: Command) -> Reply:
         case ReportPartitions():
             return store_space.report_partitions(partition, command)
         case EvictSession():
-            session = sessions.load(partition, command.session)
-            reply = _end_session(partition, session, command.session)
-            sessions.store(partition, command.session, session)
-            return reply
+            return _evict_session(partition, command.session)
+        case ResumeAfterRescue():
+            for session_id in sorted({*sessions.list_open(partition), *command.mounts}):
+                _evict_session(partition, session_id)
+            partition.state.ino_counter += _INOS_SKIPPED_BY_RESCUE
+            return Reply()
         case SetStores():
             return stores.set_table(partition, command)
         case SetKeyRecord():
@@ -307,6 +313,13 @@ def _retain_if_unlinked(partition: Partition, session_id: int, ino: int) -> None
     # Unlike `inode`, `peek` does not conflict with a lease on the file.
     if (inode := partition.peek(ino)) is not None and not inode.links:
         unlinked_inodes.retain_open(partition, partition.inode(ino), session_id)
+
+
+def _evict_session(partition: Partition, session_id: int) -> Reply:
+    session = sessions.load(partition, session_id)
+    reply = _end_session(partition, session, session_id)
+    sessions.store(partition, session_id, session)
+    return reply
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
-from curve_storage.fs.metaserver import disk_full, inventory
+from curve_storage.fs.metaserver import disk_full, inventory, rescue
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.kv_store import shared_cache
 from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector, ServerCollector
@@ -67,7 +67,10 @@ class MetaServer:
         daemon.publish(DeletionBacklogCollector(host, self.copysets.by_group))
         daemon.publish(ServerCollector(store, service.answered, context.invalidations))
         daemon.start(disk_full.watch(host, self.copysets.by_group, disk.failed))
-        daemon.start_heartbeats(self.copysets, store)
+        heartbeat = daemon.start_heartbeats(self.copysets, store)
+        heartbeat.orders.rescue_commands = lambda order: rescue.build_commands(
+            order, self.copysets.by_group, daemon.cluster_clock.wall()
+        )
         daemon.started(self.copysets)
 
     async def stop(self) -> None:

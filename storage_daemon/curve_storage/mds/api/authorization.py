@@ -48,6 +48,7 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Topology", _SERVERS, "RegisterChunkServer"),
     **_rules("mds.v1.Topology", _VIEWERS, "ListServers ListChunkServers ListCopysets GetPlacement"),
     **_rules("mds.v1.Topology", _ADMIN_ONLY, "SetChunkServerState CreatePool DeletePool AbandonPool"),
+    **_rules("mds.v1.Topology", _ADMIN_ONLY, "Rescue AcceptRescue"),
     **_rules("mds.v1.Heartbeat", _SERVERS, "Report"),
     **_rules("mds.v1.Schedule", _VIEWERS, "GetStatus"),
     **_rules("mds.v1.Schedule", _ADMIN_ONLY, "SetScheduler RapidLeader"),

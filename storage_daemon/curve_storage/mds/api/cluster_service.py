@@ -27,7 +27,7 @@ import grpc.aio
 
 from curve_storage import __version__
 from curve_storage.mds import health
-from curve_storage.mds.api import convert
+from curve_storage.mds.api import convert, rescue_preview
 from curve_storage.mds.api.base import Context, Leadership, Service, calling_node, record_facts, time_left
 from curve_storage.mds.api.placement import describe_placement
 from curve_storage.mds.api.volume_service import NamespaceService
@@ -66,6 +66,7 @@ class TopologyService(Service, rpc.TopologyServicer):
             process=request.process or 1,
             first_process_id=request.first_process_id,
             first_process_secret=request.first_process_secret,
+            name=request.name,
         )
         term = self._leadership.term()
         # A disk with a secret has registered before, and brings its ID. A restore needs such disks, even those that the
@@ -76,6 +77,8 @@ class TopologyService(Service, rpc.TopologyServicer):
         if not (term.topology.is_registered(registration.uuid) or is_returning):
             await term.version_guard.wait_confirmed(time_left(context))
         record = await term.run(term.topology.register(registration))
+        if record.lost:
+            return pb.RegisterChunkServerReply(chunkserver_id=record.id, lost=True)
         cluster = term.context.tables.cluster
         return pb.RegisterChunkServerReply(
             chunkserver_id=record.id, secret=record.secret, cluster_id=cluster.cluster_id if cluster else ""
@@ -123,6 +126,19 @@ class TopologyService(Service, rpc.TopologyServicer):
         if not request.dry_run:
             await term.run(term.pool_abandonment.abandon_pool(pool.name, pool.id))
         return reply
+
+    async def Rescue(self, request: pb.RescueRequest, context: Context[Any, Any]) -> pb.RescueReply:
+        # Do not wait for the confirmation of the metadata. It, or a restore, may be waiting for the lost disks.
+        term = self._leadership.term()
+        named = await term.rescue.select_disks(request.disks)
+        reply = await rescue_preview.describe_rescue(term.context, named)
+        if not request.dry_run:
+            await term.run(term.rescue.declare_lost(named))
+        return reply
+
+    async def AcceptRescue(self, request: pb.Empty, context: Context[Any, Any]) -> pb.AcceptRescueReply:
+        volumes, filesystems = await self._run(context, lambda term: term.rescue.accept())
+        return pb.AcceptRescueReply(volumes=volumes, filesystems=filesystems)
 
     async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
         return pb.ListPoolsReply(pools=convert.pools(self._leadership.term()))

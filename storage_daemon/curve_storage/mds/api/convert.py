@@ -72,6 +72,7 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
         read_only_attach=entry.read_only_attach,
         open_sessions=len(term.sessions.live_sessions(entry.id)),
         sn=entry.sn,
+        rescued_ms=entry.rescued_ms,
         snapshots=context.tables.count_snapshots(entry.id),
         origin=pb.Origin(volume_id=origin.volume, sn=origin.sn, name=origin.name) if origin else None,
         dependent=bool(entry.sources),
@@ -203,6 +204,7 @@ def chunkserver(context: MdsContext, processes: Sequence[ChunkServerRecord]) -> 
         level=record.level,
         scatter_width=context.tables.disk_scatter_width(record.disk_id),
         process_ids=[each.id for each in processes],
+        lost=record.lost,
     )
 
 
@@ -376,6 +378,7 @@ def beat(request: pb.HeartbeatRequest) -> ServerReport:
         read_bps=request.read_bps,
         write_bps=request.write_bps,
         damaged_volumes=tuple(request.damaged_volumes),
+        lost=frozenset(request.lost),
     )
 
 
@@ -409,6 +412,10 @@ def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[Copyset
             behind=tuple(report.behind),
             size=report.size if report.HasField("size") else None,
             change_progress=report.change_progress,
+            outgoing=tuple(report.outgoing),
+            applied=report.applied,
+            last_term=report.last_term,
+            last_index=report.last_index,
         )
         found.append((key, replica))
     return found
@@ -431,12 +438,19 @@ def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
                 target=order.target,
                 old=order.old,
                 members=order.members,
+                term=order.term,
+                volume_epochs=dict(order.volume_epochs),
+                partitions=[
+                    pb.RescuedPartition(filesystem=each.filesystem, number=each.number, mounts=each.mounts)
+                    for each in order.partitions
+                ],
             )
             for order in result.orders
         ],
         addresses=result.addresses,
         want_full=result.want_full,
         retired=result.retired,
+        lost=result.lost,
         blocked_volumes=result.reserve.volumes,
         nearly_full_disks=result.reserve.disks,
         quiet_ms=int(1000 * result.quiet),

@@ -74,6 +74,7 @@ def _describe(term: LeaderTerm, snapshot: SnapshotRecord, layers: dict[int, int]
         flushed=snapshot.flushed,
         labels=snapshot.labels,
         hidden=snapshot.hidden,
+        predates_rescue=snapshot.sn < entry.rescued_sn,
         dependants=[tables.path(each) for each in tables.dependants_of(snapshot)],
         volume_deleted=entry.parent == TRASH_ID,
         owner=entry.owner,

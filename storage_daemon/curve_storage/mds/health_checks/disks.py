@@ -27,6 +27,7 @@ from curve_storage.mds.schedulers import recover
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, build_chunkserver_view
+from curve_storage.mds.view.disks import find_replacement, is_gone
 from curve_storage.mds.view.reports import DiskState, OnlineState, ServerState
 from curve_storage.untrusted import shell_word
 
@@ -68,7 +69,16 @@ def check_chunkserver(
     copysets = len(context.tables.copysets_on_disk(record.id))
     moves = f"not being moved, because {obstacle}" if obstacle else "being moved"
     recovery = f"its {copysets} copysets are {moves}" if copysets else "it holds no copysets"
-    if state is not None and state.beat.disk is DiskState.ERROR:
+    is_silent = online is not OnlineState.ONLINE and is_gone(context.tables, context.monitor, record.id, now)
+    # A disk that has been drained is no longer needed.
+    is_needed = copysets or record.admin != PENDING
+    if is_silent and is_needed and (replacement := find_replacement(context.tables, record)):
+        yield HealthReason(
+            "disk_erased",
+            f"{describe_server(record)} was erased or replaced, because disk {replacement.id} has registered in its "
+            f"place; {recovery}. Unless you can put its data back: curve rescue {shell_word(record.disk_id)}",
+        )
+    elif state is not None and state.beat.disk is DiskState.ERROR:
         yield HealthReason(
             "disk_error",
             f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. "

@@ -199,6 +199,11 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         data_key: The key with which clients encrypt the volume, if they do. It is stored *wrapped*, which means
             encrypted with a master key. A clone has that of its source.
         key_version: Increases whenever `data_key` is wrapped again.
+
+    After a rescue of one of its copysets (see `rescue.volumes`):
+        needs_repair: Its copysets may lack its allocations, snapshots or key. It cannot be opened until they have them.
+        rescued_sn: Its `sn` at the last rescue. Snapshots with lower numbers may have lost writes since they were read.
+        rescued_ms: When that was, or 0 once an administrator has accepted that it may have lost writes.
     """
 
     id: int
@@ -241,6 +246,9 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     data_key: WrappedKey | None = None
     key_version: int = 0
     properties: VolumeProperties = volume_properties.DEFAULT
+    needs_repair: bool = False
+    rescued_sn: int = 0
+    rescued_ms: int = 0
 
     @property
     def is_deleted(self) -> bool:
@@ -459,6 +467,8 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         may_return: It was retired only because it seemed to be lost with its local pool, and is used again if it works.
         process: Its number among the processes of its disk.
         first_process_id: The ID of the first of those, or 0 if it is the first.
+        name: The daemon's configured name. An empty disk in the place of this one registers with the same.
+        lost: An administrator has declared the disk lost, which cannot be undone. It is also retired; see `rescue`.
     """
 
     id: int
@@ -483,6 +493,8 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     may_return: bool = False
     process: int = 1
     first_process_id: int = 0
+    name: str = ""
+    lost: bool = False
 
     @property
     def disk_id(self) -> int:
@@ -555,6 +567,18 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         return f"{PREFIX}pool/{self.id:08x}"
 
 
+class PendingRescue(msgspec.Struct, frozen=True):
+    """The decision that `survivor` becomes the only voter of a copyset, with this membership epoch and Raft term.
+
+    `is_fenced` is set once the copyset's volumes have new epochs, and the mounts of its file systems are ended.
+    """
+
+    survivor: int
+    epoch: int
+    term: int
+    is_fenced: bool = False
+
+
 class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
     """A copyset: one Raft group in a pool.
 
@@ -563,6 +587,7 @@ class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
         epoch: The epoch of that configuration.
         established: Every initial member has reported its replica once. From then on a missing replica counts as lost,
             and is never recreated with the initial voters.
+        rescue: Its unfinished rescue. The survivor has taken over once `epoch` has reached that of the rescue.
     """
 
     pool: int
@@ -570,6 +595,7 @@ class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
     members: tuple[int, ...]
     epoch: int = 1
     established: bool = False
+    rescue: PendingRescue | None = None
 
     @property
     def key(self) -> str:
@@ -593,6 +619,8 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         added_store_options: The options of the stores other than the first, by location.
         data_key: The key with which clients encrypt the contents of files, if they do.
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
+        ended_mounts: The mounts that its last rescue has ended.
+        rescued_ms: As in `EntryRecord`.
     """
 
     id: int
@@ -609,6 +637,8 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     added_store_options: dict[str, dict[str, str]] = {}
     data_key: WrappedKey | None = None
     key_version: int = 0
+    ended_mounts: tuple[int, ...] = ()
+    rescued_ms: int = 0
 
     @property
     def key(self) -> str:

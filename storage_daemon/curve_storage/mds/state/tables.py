@@ -71,6 +71,8 @@ class Tables:
     homes: dict[int, HomeRecord] = field(default_factory=dict)
     # The total size of the volumes outside the trash, by pool.
     live_bytes: Tally[str] = field(default_factory=Tally)
+    # The volumes that a rescue has yet to repair, or that an administrator has yet to accept.
+    rescued_volumes: set[int] = field(default_factory=set)
 
     # ---- Segments
 
@@ -103,6 +105,8 @@ class Tables:
 
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
+    # The chunkservers that were declared lost.
+    lost: set[int] = field(default_factory=set)
     # For each disk that has several processes, the IDs of all but the first.
     further_processes: dict[int, set[int]] = field(default_factory=dict)
     # Increases whenever the address of a chunkserver changes.
@@ -125,6 +129,8 @@ class Tables:
     wrong_replica_count: set[CopysetKey] = field(default_factory=set)
     # Copysets for which not every initial member has reported its replica yet.
     unestablished: set[CopysetKey] = field(default_factory=set)
+    # Copysets with an unfinished rescue.
+    rescuing: set[CopysetKey] = field(default_factory=set)
     # Copysets that span fewer zones than their pool requires.
     zone_violations: set[CopysetKey] = field(default_factory=set)
     # For each chunkserver, increases whenever the membership of one of its copysets changes.
@@ -270,6 +276,8 @@ class Tables:
         if record.sn:
             self.layered.add(record.id)
             self.changed_layered.add(record.id)
+        if record.needs_repair or record.rescued_ms:
+            self.rescued_volumes.add(record.id)
         for source in record.sources:
             self.dependants.setdefault(source, {})[record.id] = record
 
@@ -308,6 +316,7 @@ class Tables:
                 if not record.directory and record.parent != TRASH_ID:
                     self.live_bytes[record.pool] -= record.size
                 self.layered.discard(record.id)
+                self.rescued_volumes.discard(record.id)
                 self.changed_layered.discard(record.id)
                 for source in record.sources:
                     _remove_nested(self.dependants, source, record.id)
@@ -340,6 +349,7 @@ class Tables:
             case ChunkServerRecord():
                 del self.chunkservers[record.id]
                 del self.by_uuid[record.uuid]
+                self.lost.discard(record.id)
                 self.further_processes.get(record.disk_id, set()).discard(record.id)
                 self.address_version += 1
             case CopysetRecord():
@@ -349,6 +359,7 @@ class Tables:
                 self.wrong_replica_count.discard(key)
                 self.zone_violations.discard(key)
                 self.unestablished.discard(key)
+                self.rescuing.discard(key)
             case FilesystemRecord():
                 del self.filesystems[record.id]
             case MountRecord():
@@ -374,6 +385,10 @@ class Tables:
             del self.by_uuid[old.uuid]
         self.chunkservers[record.id] = record
         self.by_uuid[record.uuid] = record.id
+        if record.lost:
+            self.lost.add(record.id)
+        else:
+            self.lost.discard(record.id)
         if record.first_process_id:
             self.further_processes.setdefault(record.first_process_id, set()).add(record.id)
         if old is None or old.address != record.address:
@@ -400,6 +415,10 @@ class Tables:
             self.unestablished.discard(key)
         else:
             self.unestablished.add(key)
+        if record.rescue is not None:
+            self.rescuing.add(key)
+        else:
+            self.rescuing.discard(key)
 
     def _move(self, key: CopysetKey, before: tuple[int, ...], after: tuple[int, ...]) -> None:
         """Update the indices by chunkserver for a copyset whose members change from `before` to `after`."""

@@ -9,8 +9,9 @@ fits is a *witness*, and a new MDS leader needs some before it serves volumes (s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
@@ -38,6 +39,8 @@ class HeartbeatResult:
     """The addresses of the chunkserver's peers by ID, or nothing if it has them already."""
     want_full: bool = False
     retired: bool = False
+    lost: list[int] = field(default_factory=list)
+    """The members that were declared lost, as far as the chunkserver does not know that yet."""
     quiet: float = 0.0
     """Seconds for which the chunkserver may skip heartbeats that contain no changes."""
     mark: MetadataMark = NO_MARK
@@ -47,6 +50,14 @@ class HeartbeatResult:
     """The cluster's feature level."""
     reserve: SpaceReserve = field(default_factory=SpaceReserve)
     """The volumes that get no more space on nearly full disks, and those disks."""
+
+
+class Rescue(Protocol):
+    """What heartbeats need of `rescue.procedure.RescueProcedure`."""
+
+    async def declare_lost(self, members: Iterable[int]) -> None: ...
+
+    def orders_for(self, chunkserver: int) -> list[Order]: ...
 
 
 class HeartbeatHandler:
@@ -59,10 +70,12 @@ class HeartbeatHandler:
         admin_states: AdminStates,
         version_guard: MetadataVersionGuard,
         meter: SpaceMeter,
+        rescue: Rescue,
         wake_schedulers: Callable[[], None],
     ) -> None:
         self._context = context
         self._meter = meter
+        self._rescue = rescue
         self._orders = OrderPlanner(context, wake_schedulers)
         self._admin_states = admin_states
         self._topology = topology
@@ -84,9 +97,12 @@ class HeartbeatHandler:
         Raises:
             Unavailable: `mark`, the metadata version stored on the chunkserver's disk, is newer than the metadata.
         """
+        context = self._context
+        if chunkserver in context.tables.lost:
+            # Its reports are from a history that the cluster has left behind.
+            return HeartbeatResult(retired=True, lost=[chunkserver])
         record = self._check_sender(chunkserver, secret, address=address, beat=beat, mark=mark)
         keys = [key for key, _ in replicas]
-        context = self._context
         now = context.clock.monotonic()
         if beat.now_ms:
             context.clock.record_sample(record.server, beat.now_ms / 1000, self._count_servers)
@@ -109,19 +125,23 @@ class HeartbeatHandler:
             kept_ms=beat.kept_ms,
         )
         await self._admin_states.record_disk_failure(chunkserver, beat)
+        # Metadata from a backup can predate a rescue, which the other disks remember.
+        if forgotten := beat.lost - context.tables.lost:
+            await self._rescue.declare_lost(forgotten)
         if record.may_return and full and self._works_again(beat, keys):
             record = await self._admin_states.readmit(chunkserver)
         await memberships.store_reported(context, chunkserver, keys)
         reply = HeartbeatResult(
             want_full=not state.has_full_report,
             retired=record.admin == RETIRED,
+            lost=sorted(context.tables.lost - beat.lost),
             quiet=context.monitor.quiet,
             mark=self._version_guard.mark(),
             now_ms=context.now_ms() if context.is_time_trusted() else 0,
             level=context.tables.level,
             reserve=self._meter.reserve,
         )
-        reply.orders = self._orders.plan(chunkserver, now)
+        reply.orders = self._orders.plan(chunkserver, now) + self._rescue.orders_for(chunkserver)
         self._add_addresses(chunkserver, reply, full=full)
         return reply
 

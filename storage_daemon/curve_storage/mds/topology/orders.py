@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import CopysetRecord
@@ -26,7 +27,7 @@ class OrderKind(Enum):
     """What a chunkserver is ordered to do with a copyset. The values match `CopysetOrder.Kind` in mds.proto.
 
     REMOVE_REPLICA deletes the local replica of a former member, and DELETE_COPYSET that of a deleted pool. The `_PEER`
-    orders change the membership, and go to the leader.
+    orders change the membership, and go to the leader. RESCUE makes a replica the only voter; see `mds.rescue`.
     """
 
     CREATE = 0
@@ -36,6 +37,7 @@ class OrderKind(Enum):
     REMOVE_PEER = 4
     CHANGE_PEER = 5
     DELETE_COPYSET = 6
+    RESCUE = 7
 
 
 _ADDS_MEMBER = (StepKind.ADD_PEER, StepKind.CHANGE_PEER)
@@ -47,6 +49,14 @@ _ORDER_OF = {
 }
 
 
+class RescuedPartition(NamedTuple):
+    """A partition of a file system in a copyset that is being rescued, and the mounts that it must refuse."""
+
+    filesystem: int
+    number: int
+    mounts: tuple[int, ...]
+
+
 @dataclass(frozen=True, slots=True)
 class Order:
     """An instruction about one copyset, sent to a chunkserver in a heartbeat reply.
@@ -55,6 +65,8 @@ class Order:
         target: The member to add, to remove or to make the leader.
         old: For CHANGE_PEER, the member that `target` replaces.
         members: For CREATE, the copyset's members.
+        term: For RESCUE, the Raft term in which the survivor continues.
+        volume_epochs, partitions: For RESCUE, the clients to fence: each volume's ID and epoch, and the mounts.
     """
 
     kind: OrderKind
@@ -63,6 +75,9 @@ class Order:
     target: int = 0
     old: int = 0
     members: tuple[int, ...] = ()
+    term: int = 0
+    volume_epochs: tuple[tuple[int, int], ...] = ()
+    partitions: tuple[RescuedPartition, ...] = ()
 
 
 class OrderPlanner:

@@ -76,6 +76,7 @@ class Registration:
     """The number of the process. If it is not the disk's first, the next two fields identify that one."""
     first_process_id: int = 0
     first_process_secret: str = ""
+    name: str = ""
 
     @property
     def pool_or_default(self) -> str:
@@ -137,6 +138,8 @@ class TopologyRegistry:
         registration.check_complete()
         check_chunkserver(self._context, registration.level, registration.address)
         async with self._context.topology_lock:
+            if (lost := self._find_lost(registration)) is not None:
+                return lost
             known_id = self._context.tables.by_uuid.get(registration.uuid)
             if known_id is None:
                 record = await self._register_unknown(registration)
@@ -147,6 +150,14 @@ class TopologyRegistry:
             await self._take_address(record)
             self._count_as_heartbeat(record)
             return record
+
+    def _find_lost(self, registration: Registration) -> ChunkServerRecord | None:
+        """Return the record of a registering disk if it was declared lost. The reply then tells it so."""
+        tables = self._context.tables
+        # The record of a disk that restored metadata had never known has only its ID.
+        is_ours = tables.cluster is not None and registration.mark.cluster == tables.cluster.cluster_id
+        number = tables.by_uuid.get(registration.uuid, registration.id if is_ours else 0)
+        return tables.chunkservers[number] if number in tables.lost else None
 
     async def _register_unknown(self, registration: Registration) -> ChunkServerRecord:
         """Register a disk that has no record."""
@@ -214,6 +225,7 @@ class TopologyRegistry:
             version=registration.version,
             kind=registration.kind,
             level=registration.level,
+            name=registration.name,
         )
         if registration.first_process_id:
             record = self._join_disk(record, registration)
@@ -302,6 +314,7 @@ class TopologyRegistry:
             capacity=registration.capacity or record.capacity,
             version=registration.version,
             level=registration.level,
+            name=registration.name,
             # A disk that reports no age restarts its counter, so reset the stored one too.
             kept_ms=record.kept_ms if registration.kept_ms else 0,
         )
@@ -338,6 +351,8 @@ class TopologyRegistry:
             return
         async with self._context.topology_lock:
             # Other fields may have changed during the wait for the lock, so start from the latest record.
+            if record.id in self._context.tables.lost:
+                return
             changed = msgspec.structs.replace(
                 self._context.tables.chunkservers[record.id],
                 confirmed=True,

@@ -52,6 +52,8 @@ class ReplicaReport:
         unreached: From the leader: the members that should not lead, because a client cannot reach them.
         behind: From the leader: the voters that lack committed entries and are not catching up.
         change_progress: From the leader: a number that increases while the membership change makes progress.
+        outgoing: During joint consensus, the old voters.
+        applied, last_term, last_index: The last applied entry and the end of its log, as of this report.
     """
 
     leader: bool
@@ -69,6 +71,10 @@ class ReplicaReport:
     size: int | None = None
     """The bytes of the replica. Only the leader of a block copyset reports them."""
     change_progress: int = 0
+    outgoing: tuple[int, ...] = ()
+    applied: int = 0
+    last_term: int = 0
+    last_index: int = 0
 
 
 @dataclass(slots=True)
@@ -82,6 +88,7 @@ class ServerReport:
         level: The highest feature level that the chunkserver supports.
         kept_ms: A counter on the disk that only grows, and so reveals a rollback; see `topology.disk_rollback`.
         damaged_volumes: The volumes with bad blocks of which this disk has the only replica.
+        lost: The members that it ignores, because it knows that they were declared lost.
         read_bps: The bytes per second that clients have read since the previous heartbeat. The other rates are alike.
     """
 
@@ -101,6 +108,7 @@ class ServerReport:
     read_bps: int = 0
     write_bps: int = 0
     damaged_volumes: tuple[int, ...] = ()
+    lost: frozenset[int] = frozenset()
 
 
 @dataclass(slots=True)

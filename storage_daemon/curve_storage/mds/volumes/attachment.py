@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied
+from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import EntryRecord, SharedAttachment
@@ -262,6 +262,12 @@ class Attachments:
         Success is recorded in `fenced_epoch`, and the updated volume is returned. The caller must hold the volume's
         lock.
         """
+        if entry.needs_repair:
+            raise Unavailable(
+                "cannot use the volume yet: a rescue of its copysets has not finished",
+                where=self._context.tables.path(entry),
+                todo="Retry. If this lasts, see `curve rescue`",
+            )
         if entry.fenced_epoch >= entry.epoch:
             return entry
         copysets = sorted(self._context.tables.segments_of(entry.id).copysets())

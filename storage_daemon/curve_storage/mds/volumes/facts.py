@@ -153,6 +153,14 @@ class FactRecorder:
         with suppress(CurveError):
             await self._attempt(volume, _TIMEOUT_SECONDS, set())
 
+    async def record_again(self, volume: int) -> None:
+        """Have a volume's facts sent again in the background, because a home may have lost them."""
+        async with self._locks.hold(volume):
+            if (home := self._tables.homes.get(volume)) is not None:
+                await self._context.state.commit(replace(home, digest=b""))
+                self._recorded.pop(volume, None)
+                self._tables.changed_facts.add(volume)
+
     async def send_key(self, entry: EntryRecord, copysets: Collection[CopysetKey], timeout: float) -> None:
         """Store a volume's encrypted data key, if it has one, in the copysets that are about to get its chunks.
 

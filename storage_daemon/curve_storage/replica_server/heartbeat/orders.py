@@ -9,6 +9,7 @@ that are corrupt, and `newer` those whose files a newer release has written.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from curve_storage.aio.tasks import TaskSet
@@ -34,6 +35,8 @@ class OrderExecutor:
         self._copysets = copysets
         self._store = store
         self._tasks = tasks
+        self.rescue_commands: Callable[[mds_pb2.CopysetOrder], list[tuple[bytes, bytes]]] = lambda _order: []
+        """Returns the Raft commands that fence the clients that a RESCUE order names."""
 
     def execute(self, order: mds_pb2.CopysetOrder) -> None:
         """Execute an order. A failure is logged, or reported to the store if the disk has caused it."""
@@ -70,6 +73,9 @@ class OrderExecutor:
             self._remove_if_not_member(group, order.epoch)
             return
         if group not in self._copysets.by_group:
+            return
+        if order.kind == _Order.RESCUE:
+            self._host.rescue(group, term=order.term, epoch=order.epoch, commands=self.rescue_commands(order))
             return
         status = self._host.status(group)
         # The remaining orders are for the leader. They are obsolete if the membership has changed or is changing.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.disk import identity as identity_file
 from curve_storage.replica_server.disk.identity import DiskIdentity
+from curve_storage.replica_server.disk.lost_members import declared_lost_error
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
 
@@ -54,6 +56,7 @@ async def register(
     kept_ms: int,
     process: int = 1,
     first: DiskIdentity | None = None,
+    on_lost: Callable[[], None] = lambda: None,
 ) -> DiskIdentity:
     """Register the disk, store the identity that the MDS assigns, and return it.
 
@@ -65,9 +68,10 @@ async def register(
         kept_ms: A counter that dates the disk's content, by which the MDS notices a disk restored from an old copy.
         process: The number of this process, if several serve the disk.
         first: The identity of the first of those, unless it is this one.
+        on_lost: Called if the disk was declared lost.
 
     Raises:
-        FailedPrecondition: The disk belongs to another cluster.
+        FailedPrecondition: The disk belongs to another cluster, or was declared lost.
         CurveError: The MDS rejected the registration.
     """
     request = mds_pb2.RegisterChunkServerRequest(
@@ -77,6 +81,7 @@ async def register(
         chunkserver_id=identity.chunkserver_id,
         address=address,
         server=config.server or config.name,
+        name=config.name,
         zone=config.zone,
         pool=config.pool,
         disk_type=config.disk_type,
@@ -102,6 +107,9 @@ async def register(
                 raise
             log.warning("failed to register with the MDS; will retry", error=str(error))
             await asyncio.sleep(_RETRY_DELAY_SECONDS)
+    if reply.lost:
+        on_lost()
+        raise declared_lost_error(reply.chunkserver_id, config.data)
     registered = identity.registered_as(
         reply.chunkserver_id, reply.secret, reply.cluster_id, where=str(Path(config.data).absolute())
     )

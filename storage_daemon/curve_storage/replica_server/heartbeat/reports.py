@@ -61,6 +61,9 @@ def report(
         behind=behind,
         size=size,
         change_progress=_progress(status),
+        outgoing=status.membership.outgoing,
+        last_term=status.last_term,
+        last_index=status.last_index,
     )
 
 
@@ -98,6 +101,14 @@ def signature(
         status.change, status.change_error, status.corrupt, unreached, status.halted, behind, _progress(status),
         size and _rounded(size),
     )  # fmt: skip
+
+
+def rescue_signature(status: GroupStatus, lost: frozenset[int]) -> tuple[object, ...]:
+    """Return what must be reported in addition to `signature` while a replica may be the survivor of a rescue."""
+    has_leader = status.leader != 0 and status.leader not in lost
+    if has_leader or lost.isdisjoint(status.membership.members):
+        return ()
+    return status.last_term, status.last_index, status.membership.outgoing
 
 
 DAMAGED: tuple[object, ...] = ("damaged",)

@@ -20,7 +20,7 @@ An *order* is an instruction of the MDS for a copyset, such as to change its mem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -92,6 +92,10 @@ class HeartbeatSender:
         """Called when the MDS does not know this disk, for example because it was restored from a backup."""
         self.on_reply: Callable[[mds_pb2.HeartbeatReply], None] = lambda _: None
         """Called with each reply of the MDS."""
+        self.lost: frozenset[int] = frozenset()
+        """The members that this server ignores, because they were declared lost."""
+        self.on_lost: Callable[[Iterable[int]], None] = lambda _: None
+        """Called with each reply's further lost members, which may be none, or this server itself."""
         self.disk_watchdog = DiskWatchdog(clock.monotonic, lambda: False)
         """Detects hung writes. The daemon replaces it with the Raft host's, which also covers the write-ahead log."""
         self.failure = mds_pb2.DiskFailure()
@@ -111,7 +115,7 @@ class HeartbeatSender:
         # The signature of the last report that the MDS has acknowledged for each group.
         self._sent: _Signatures = {}
         self._tasks = TaskSet()
-        self._orders = OrderExecutor(host, copysets, store, self._tasks)
+        self.orders = OrderExecutor(host, copysets, store, self._tasks)
         self.last_success: float | None = None
         self.problem = ""
         """Why the last heartbeat failed, or an empty string if it did not."""
@@ -184,7 +188,9 @@ class HeartbeatSender:
         if reply.now_ms:
             self._clock.update(reply.now_ms / 1000)
         self._level.update(reply.cluster_level)
-        self._want_full = reply.want_full
+        # A rescue compares the logs of the replicas as they are once the lost members are ignored.
+        self._want_full = reply.want_full or bool(reply.lost)
+        self.on_lost(reply.lost)
         self._max_quiet_seconds = reply.quiet_ms / 1000
         if reply.retired and not self.retired:
             log.warning("the MDS has retired this chunkserver")
@@ -194,7 +200,7 @@ class HeartbeatSender:
         if self._mark.needs_update(reply.mark, reply.now_ms):
             self._tasks.spawn(self._store_mark(reply.mark, reply.now_ms))
         for order in reply.orders:
-            self._orders.execute(order)
+            self.orders.execute(order)
 
     async def _store_mark(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
         try:
@@ -246,6 +252,7 @@ class HeartbeatSender:
             mark=self._mark.stored,
             failure=self.failure,
             kept_ms=self._mark.kept_ms,
+            lost=sorted(self.lost),
         )
         return request, signatures
 
@@ -261,6 +268,8 @@ class HeartbeatSender:
             behind = self._lagging_voters.update(status, now)
             size = self.replica_size(status.group) if status.role is Role.LEADER else None
             signatures[status.group] = reports.signature(status, unreached, behind, size)
+            if self.lost:
+                signatures[status.group] += reports.rescue_signature(status, self.lost)
             if known.get(status.group) != signatures[status.group]:
                 # A replica is halted if it has stopped applying entries because the next one needs a newer version.
                 halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0

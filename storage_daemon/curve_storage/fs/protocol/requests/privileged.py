@@ -36,7 +36,7 @@ AdminCommand = (
     | quotas.CreateQuotaDirectory | quotas.DeleteQuotaDirectory | referrals.AddReferral | referrals.AcceptName
     | referrals.RevokeName | referrals.RemoveReferral | sessions.EvictSession | snapshots.DeleteSnapshot
     | space.HoldGarbage | space.ReportPartitions | stores.SetStores | trash.SetTrashRetention | trash.PurgeTrash
-    | partitions.SetKeyRecord
+    | partitions.SetKeyRecord | sessions.ResumeAfterRescue
 )  # fmt: skip
 MaintenanceCommand = (
     SnapshotCommand | compaction.Compact | compaction.ForgetChangedChunks | gc.CollectGarbage

@@ -68,6 +68,18 @@ class EvictSession(BaseCommand[Reply], tag=34):
     traits = administrator_traits(when_full=WhenFull.RUN)
 
 
+class ResumeAfterRescue(BaseCommand[Reply], tag=193):
+    """Prepare a partition that may have lost its latest commands for further use.
+
+    This ends all its sessions, and those of `mounts`, which it may not have seen. It also skips the inode numbers that
+    the lost commands may have issued, because other partitions and the names of objects can still refer to them.
+    """
+
+    mounts: list[Number]
+
+    traits = administrator_traits(when_full=WhenFull.RUN)
+
+
 class RenewMaintenance(BaseCommand[RenewReply], tag=48):
     """Start a maintenance session or keep it alive.
 

@@ -1,0 +1,137 @@
+"""The `curve rescue` command, which declares disks lost so that the cluster continues without them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
+from curve_storage.cli.output import Column, Format, message_to_dict, print_trimmed, show, table
+from curve_storage.cli.terminal import confirm, say
+from curve_storage.errors import InvalidArgument
+from curve_storage.proto import mds_pb2
+
+_TIMEOUT = 60.0
+
+DISK_COLUMNS = (
+    Column("ID", lambda r: str(r["id"]), right=True),
+    Column("KIND", lambda r: "metaserver" if r["kind"] == "meta" else "chunkserver"),
+    Column("SERVER", lambda r: r["server"] or "unknown"),
+    Column("COPYSETS", lambda r: str(r["copysets"]), right=True),
+    Column("STATE", lambda r: "lost" if r["lost"] else "failed" if r["disk"] == "error" else "down"),
+    Column("LAST HEARTBEAT", lambda r: r["last_heartbeat"] or "unknown"),
+)
+_EFFECT = Column("EFFECT", lambda r: _describe_effect(r))
+VOLUME_COLUMNS = (Column("VOLUME", lambda r: r["name"]), Column("PVC", lambda r: r["claim"] or "-"), _EFFECT)
+FILESYSTEM_COLUMNS = (Column("FILE SYSTEM", lambda r: r["name"]), _EFFECT)
+
+
+def rescue(
+    disks: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[DISK_OR_NODE]...",
+            help="IDs, addresses or names of disks, or names of nodes. A name selects only disks that are down.",
+        ),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would happen.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    accept: Annotated[
+        bool, typer.Option("--accept", help="Stop reporting the rescued data, after you have checked it.")
+    ] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Declare disks permanently lost, and continue from the replicas that are left. Safe to repeat.
+
+    Data that has lost its quorum continues from its most current replica, which may lack acknowledged writes. Its
+    volumes and file systems must be attached or mounted again. A lost disk can never rejoin with its data.
+
+    Without arguments, this lists the disks that are down, and shows the progress of a rescue.
+    """
+    if accept:
+        if disks or dry_run:
+            raise InvalidArgument("--accept cannot be combined with disks or --dry-run", todo="Run it separately")
+        accepted = call_mds(config, lambda mds: mds.topology.AcceptRescue(mds_pb2.Empty()), _TIMEOUT)
+        text = (
+            f"accepted the rescue of {len(accepted.volumes)} volume(s) and {len(accepted.filesystems)} file system(s)"
+        )
+        show(message_to_dict(accepted), output, lambda out: out.print(text))
+        return
+
+    def call(names: Iterable[str], *, dry_run: bool) -> mds_pb2.RescueReply:
+        request = mds_pb2.RescueRequest(disks=names, dry_run=dry_run)
+        return call_mds(config, lambda mds: mds.topology.Rescue(request), _TIMEOUT)
+
+    preview = call(disks or (), dry_run=True)
+    show(message_to_dict(preview), output, lambda out: _render(out, preview))
+    if not disks or dry_run:
+        return
+    if (new := sum(not each.lost for each in preview.disks)) and not yes:
+        confirm(f"Declare {new} disk(s) permanently lost? Their data can never be used again, even if they return.")
+    # The IDs ensure that these are the disks that the user has seen, even if another has gone down since.
+    call((str(each.id) for each in preview.disks), dry_run=False)
+    say(f"{len(preview.disks)} disk(s) are declared lost. Watch the progress with `curve status`", err=True)
+
+
+def _render(out: Console, reply: mds_pb2.RescueReply) -> None:
+    def print_table(title: str, messages: Sequence[Any], columns: Sequence[Column]) -> None:
+        if messages:
+            out.print(title)
+            print_trimmed(out, table(list(map(message_to_dict, messages)), columns))
+            out.print()
+
+    print_table("Lost disks:", reply.disks, DISK_COLUMNS)
+    print_table("Affected volumes:", reply.volumes, VOLUME_COLUMNS)
+    print_table("Affected file systems:", reply.filesystems, FILESYSTEM_COLUMNS)
+    print_table("Down, but not declared lost. To give one up: curve rescue ID", reply.candidates, DISK_COLUMNS)
+    if reply.disks:
+        for line in _describe_copysets(reply):
+            out.print(line)
+    elif not reply.candidates:
+        out.print("No disk is down or lost.")
+
+
+def _describe_effect(row: dict[str, Any]) -> str:
+    effects = {
+        f"LOSES its data in {row['without_survivor']} copyset(s)": row["without_survivor"],
+        "may lack its last writes": row["with_survivor"],
+        "waits for other disks": row["waiting"],
+        "holds the contents of shared files": row["holds_objects"],
+    }
+    return "; ".join(effect for effect, applies in effects.items() if applies)
+
+
+def _describe_copysets(reply: mds_pb2.RescueReply) -> Iterator[str]:
+    def having(outcome: int) -> list[mds_pb2.RescuedCopyset]:
+        return [each for each in reply.copysets if each.outcome == outcome]
+
+    if not reply.copysets:
+        yield "No copyset is without a quorum because of these disks."
+    if reply.copysets_with_quorum:
+        yield f"{reply.copysets_with_quorum} copyset(s) keep their quorum, and lose nothing."
+    if rescued := having(mds_pb2.RESCUE_OUTCOME_SURVIVOR):
+        yield f"{len(rescued)} copyset(s) continue from a replica on disk {_join(each.survivor for each in rescued)}:"
+        yield from _describe_lag(rescued)
+    if waiting := having(mds_pb2.RESCUE_OUTCOME_WAITING):
+        awaited = _join(disk for each in waiting for disk in each.awaited)
+        yield f"{len(waiting)} copyset(s) wait until disk {awaited} is started, or is declared lost too."
+    if empty := having(mds_pb2.RESCUE_OUTCOME_NO_SURVIVOR):
+        yield f"{len(empty)} copyset(s) have NO replica left. To list them, add: --output json"
+
+
+def _describe_lag(rescued: Sequence[mds_pb2.RescuedCopyset]) -> Iterator[str]:
+    known = [each.missing_entries for each in rescued if each.HasField("missing_entries")]
+    if behind := [entries for entries in known if entries]:
+        yield f"  {len(behind)} are BEHIND: one lacks at least {max(behind)} acknowledged change(s)."
+    if current := known.count(0):
+        yield f"  {current} had all the changes that the lost disks had reported, but may lack later ones."
+    if unknown := len(rescued) - len(known):
+        yield f"  For {unknown}, it is unknown how far the replica is behind."
+
+
+def _join(disks: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(set(disks))))

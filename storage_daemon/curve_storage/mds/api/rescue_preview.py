@@ -1,0 +1,78 @@
+"""Describe what declaring disks lost would do to the copysets, the volumes and the file systems."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Set
+from typing import cast
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.mds.api import convert
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.rescue import lost_disks
+from curve_storage.mds.rescue.survivors import Assessor, Outcome
+from curve_storage.mds.rescue.volumes import find_volumes
+from curve_storage.mds.state.records import DELETING
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import find_suspect_copysets
+from curve_storage.model.holder import ObjectServerHolder
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.telemetry.claims import CLAIM_LABEL
+
+
+async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueReply:
+    """Build the reply for the loss of the `named` chunkservers, together with those that are lost already."""
+    tables = context.tables
+    reply = pb.RescueReply()
+    for disk in sorted(set(map(tables.disk_of, named or tables.lost))):
+        processes = tables.processes_of(disk)
+        reply.disks.append(convert.chunkserver(context, processes) if processes else pb.ChunkServer(id=disk))
+    others = (each for each in lost_disks.list_gone(context) if each.id not in named)
+    reply.candidates.extend(convert.chunkserver(context, tables.processes_of(each.id)) for each in others)
+
+    outcomes = await _add_copysets(context, tables.lost.union(named), reply)
+    for entry, keys in await find_volumes(tables, outcomes.keys()):
+        if entry.status != DELETING:
+            data = _count_outcomes(keys, outcomes)
+            data.id, data.name, data.claim = entry.id, tables.path(entry), entry.labels.get(CLAIM_LABEL, "")
+            data.holds_objects = isinstance(entry.holder, ObjectServerHolder)
+            reply.volumes.append(data)
+    for filesystem in tables.filesystems.values():
+        if not outcomes.keys().isdisjoint(filesystem.partitions):
+            data = _count_outcomes(set(filesystem.partitions), outcomes)
+            data.id, data.name = filesystem.id, filesystem.name
+            reply.filesystems.append(data)
+    return reply
+
+
+async def _add_copysets(context: MdsContext, lost: Set[int], reply: pb.RescueReply) -> dict[CopysetKey, Outcome]:
+    """Add the copysets that lose their quorum to the reply, and return their outcomes."""
+    tables = context.tables
+    outcomes: dict[CopysetKey, Outcome] = {}
+    async for key in cooperatively(sorted(find_suspect_copysets(tables, context.monitor, context.clock.monotonic()))):
+        assessor = Assessor(tables, context.monitor, lost, context.clock.monotonic())
+        if key not in tables.copysets or not assessor.is_affected(key):
+            continue
+        assessment = assessor.assess(key)
+        if assessment.outcome is Outcome.QUORUM:
+            reply.copysets_with_quorum += 1
+            continue
+        outcomes[key] = assessment.outcome
+        reply.copysets.add(
+            pool_id=key[0],
+            copyset_id=key[1],
+            outcome=cast("pb.RescueOutcome.ValueType", assessment.outcome.value),
+            survivor=tables.disk_of(assessment.survivor),
+            awaited=map(tables.disk_of, assessment.awaited),
+            missing_entries=assessor.count_missing_entries(key, assessment.survivor) if assessment.survivor else None,
+        )
+    return outcomes
+
+
+def _count_outcomes(keys: Iterable[CopysetKey], outcomes: Mapping[CopysetKey, Outcome]) -> pb.RescuedData:
+    counts = Counter(map(outcomes.get, keys))
+    return pb.RescuedData(
+        with_survivor=counts[Outcome.SURVIVOR],
+        waiting=counts[Outcome.WAITING],
+        without_survivor=counts[Outcome.NO_SURVIVOR],
+    )

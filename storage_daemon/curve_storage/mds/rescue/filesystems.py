@@ -1,0 +1,67 @@
+"""End the mounts of the file systems that have a partition in a copyset that is being rescued.
+
+The survivor may lack acknowledged commands, so no mount may continue with its caches, leases and locks. A mount
+without a record gets no further token. The survivor also ends the sessions before it serves any request, and skips the
+inode numbers that it may have lost track of (see `ResumeAfterRescue`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import batches
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.filesystems.mounts import MAX_MOUNTS
+from curve_storage.mds.filesystems.registry import FilesystemRegistry
+from curve_storage.mds.state.records import FilesystemRecord
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.topology.orders import RescuedPartition
+
+
+class FilesystemRescue:
+    """Carries out the parts of a rescue that concern file systems."""
+
+    def __init__(self, context: MdsContext, registry: FilesystemRegistry) -> None:
+        self._context = context
+        self._registry = registry
+
+    async def fence(self, copysets: Set[CopysetKey]) -> None:
+        """Remove the mounts of the file systems in these copysets, and mark the file systems as rescued."""
+        context = self._context
+        async with self._registry.lock:
+            for record in list(context.tables.filesystems.values()):
+                if copysets.isdisjoint(record.partitions):
+                    continue
+                mounts = self._registry.mounts(record.id)
+                # The IDs are stored first, because the order to the survivor needs them even after a crash.
+                rescued = replace(record, ended_mounts=self._list_mounts(record), rescued_ms=max(1, context.now_ms()))
+                await context.state.commit(rescued)
+                async for batch in batches(mounts, MAX_CHANGES):
+                    await context.state.commit(delete=batch)
+                context.on_event("filesystem_fenced", {"filesystem": record.name, "mounts": len(mounts)})
+
+    def _list_mounts(self, record: FilesystemRecord) -> tuple[int, ...]:
+        """Return the IDs of a file system's mounts, after those that a rescue has ended most recently."""
+        present = (each.id for each in self._registry.mounts(record.id))
+        return tuple(dict.fromkeys((*record.ended_mounts, *present)))[-2 * MAX_MOUNTS :]
+
+    def list_partitions(self, key: CopysetKey, *, is_fenced: bool) -> tuple[RescuedPartition, ...]:
+        """Return the partitions in a copyset, with the mounts from before its rescue."""
+        return tuple(
+            RescuedPartition(record.id, number, record.ended_mounts if is_fenced else self._list_mounts(record))
+            for record in self._context.tables.filesystems.values()
+            for number, copyset in enumerate(record.partitions)
+            if copyset == key
+        )
+
+    async def accept(self) -> list[str]:
+        """Stop reporting the file systems whose rescue has finished, and return their names."""
+        tables = self._context.tables
+        async with self._registry.lock:
+            rescued = (each for each in tables.filesystems.values() if each.rescued_ms)
+            finished = [each for each in rescued if tables.rescuing.isdisjoint(each.partitions)]
+            await self._context.state.commit_in_batches([replace(each, rescued_ms=0) for each in finished])
+        return [each.name for each in finished]

@@ -1,0 +1,182 @@
+"""Make the most current survivor of each copyset that has lost its quorum its only voter.
+
+Each step follows from the records and the reports, so the next MDS leader continues where this one has stopped:
+
+1. Wait until the survivors ignore the lost disks and have no leader, so that their logs are final.
+2. Choose one, and store that in `CopysetRecord.rescue`.
+3. Give the copyset's volumes new epochs, and end the mounts of its file systems.
+4. Order the survivor to take over. It commits those fences first, so that no former client is ever served.
+5. When it reports as the leader, repair the volumes (see `volumes`), and remove `rescue` from the record.
+
+The schedulers then add replicas as usual. Other survivors are rebuilt too, because their logs may contradict the chosen
+one's.
+
+A *restore* of the metadata needs the copysets, and replaces the records of volumes and mounts. While one is running,
+step 4 therefore comes before step 3.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import cooperatively
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import Transport
+from curve_storage.mds.rescue import lost_disks
+from curve_storage.mds.rescue.filesystems import FilesystemRescue
+from curve_storage.mds.rescue.survivors import Assessor, Outcome
+from curve_storage.mds.rescue.volumes import VolumeRescue, find_volumes
+from curve_storage.mds.state.records import CopysetRecord, PendingRescue
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.topology.orders import Order, OrderKind
+from curve_storage.mds.view.builder import find_suspect_copysets
+
+TERM_JUMP = 1 << 20
+"""How far a rescue raises the Raft term, to exceed any that the lost members can reach on their own."""
+EPOCH_JUMP = 1000
+"""The same for the epoch of the membership."""
+_MAX_FENCES_PER_REPLY = 20_000
+
+
+class RescueProcedure:
+    """Rescues the copysets that have lost their quorum with the disks that an administrator has declared lost."""
+
+    def __init__(
+        self, context: MdsContext, transport: Transport, volumes: VolumeRescue, filesystems: FilesystemRescue
+    ) -> None:
+        self._context = context
+        self._transport = transport
+        self._volumes = volumes
+        self._filesystems = filesystems
+        # The orders that are ready to be sent, each with the decision for which it was built.
+        self._orders: dict[CopysetKey, tuple[PendingRescue, Order]] = {}
+
+    async def select_disks(self, names: Sequence[str]) -> set[int]:
+        """Return the IDs of the processes of the named disks. Errors are those of `lost_disks.select`."""
+        return await lost_disks.select(self._context, self._transport, names)
+
+    async def declare_lost(self, members: Iterable[int]) -> None:
+        await lost_disks.declare_lost(self._context, members)
+
+    async def accept(self) -> tuple[list[str], list[str]]:
+        """Stop reporting the volumes and the file systems that have been rescued, and return their names."""
+        return await self._volumes.accept(), await self._filesystems.accept()
+
+    def orders_for(self, chunkserver: int) -> list[Order]:
+        """Return the orders that make a chunkserver the only voter of the copysets for which it was chosen."""
+        orders = []
+        fences = 0
+        for key, (rescue, order) in self._orders.items():
+            if rescue.survivor == chunkserver and self._is_awaiting_takeover(key, rescue):
+                orders.append(order)
+                fences += len(order.volume_epochs)
+                if fences > _MAX_FENCES_PER_REPLY:
+                    break
+        return orders
+
+    def _is_awaiting_takeover(self, key: CopysetKey, rescue: PendingRescue) -> bool:
+        record = self._context.tables.copysets.get(key)
+        return record is not None and record.rescue == rescue and record.epoch < rescue.epoch
+
+    async def run_once(self) -> None:
+        """Take the steps that are possible now."""
+        tables = self._context.tables
+        is_restoring = tables.restore is not None
+        if tables.lost:
+            await self._choose_survivors()
+        if is_restoring:
+            await self._set_fenced(self._list_pending(is_fenced=True), is_fenced=False)
+        elif unfenced := self._list_pending(is_fenced=False):
+            await self._volumes.fence(unfenced.keys())
+            await self._filesystems.fence(unfenced.keys())
+            await self._set_fenced(unfenced, is_fenced=True)
+        await self._build_orders(self._list_pending(is_fenced=not is_restoring))
+        if not is_restoring:
+            await self._finish(await self._volumes.repair_all())
+
+    def _list_pending(self, *, is_fenced: bool) -> dict[CopysetKey, PendingRescue]:
+        tables = self._context.tables
+        rescues = ((key, tables.copysets[key].rescue) for key in sorted(tables.rescuing))
+        return {key: rescue for key, rescue in rescues if rescue is not None and rescue.is_fenced == is_fenced}
+
+    async def _choose_survivors(self) -> None:
+        context = self._context
+        tables = context.tables
+        async with context.topology_lock:
+            chosen = []
+            suspects = find_suspect_copysets(tables, context.monitor, context.clock.monotonic())
+            async for key in cooperatively(sorted(suspects)):
+                if (rescue := self._choose_survivor(key)) is not None:
+                    chosen.append(replace(tables.copysets[key], rescue=rescue))
+            await context.state.commit_in_batches(chosen)
+        for record in chosen:
+            context.on_event("copyset_rescue_started", {"copyset": (record.pool, record.id), "rescue": record.rescue})
+
+    def _choose_survivor(self, key: CopysetKey) -> PendingRescue | None:
+        """Return the rescue that a copyset needs and can begin now, if any."""
+        context = self._context
+        record = context.tables.copysets[key]
+        assessor = Assessor(context.tables, context.monitor, context.tables.lost, context.clock.monotonic())
+        earlier = record.rescue
+        # The chosen member may have taken over already, even if it is silent. Only its loss allows another choice.
+        if earlier is not None and record.epoch < earlier.epoch and not assessor.is_gone(earlier.survivor, record):
+            return None
+        if not (assessor.is_affected(key) and assessor.is_settled(key)):
+            return None
+        assessment = assessor.assess(key)
+        if assessment.outcome is not Outcome.SURVIVOR:
+            return None
+        reports = [context.monitor.servers[holder].replicas[key] for holder in context.monitor.holders[key]]
+        epoch = max(record.epoch, earlier.epoch if earlier else 0, *(each.epoch for each in reports))
+        term = max(earlier.term if earlier else 0, *(each.term for each in reports))
+        return PendingRescue(assessment.survivor, epoch + EPOCH_JUMP, term + TERM_JUMP)
+
+    async def _set_fenced(self, rescues: dict[CopysetKey, PendingRescue], *, is_fenced: bool) -> None:
+        await self._store({key: replace(rescue, is_fenced=is_fenced) for key, rescue in rescues.items()})
+
+    async def _store(self, rescues: dict[CopysetKey, PendingRescue | None]) -> None:
+        """Replace the rescues in the records of these copysets. Heartbeats may have changed their other fields."""
+        if not rescues:
+            return
+        async with self._context.topology_lock:
+            copysets = self._context.tables.copysets
+            records: list[CopysetRecord] = [
+                replace(copysets[key], rescue=rescue) for key, rescue in rescues.items() if key in copysets
+            ]
+            await self._context.state.commit_in_batches(records)
+
+    async def _build_orders(self, rescues: dict[CopysetKey, PendingRescue]) -> None:
+        context = self._context
+        self._orders = {key: each for key, each in self._orders.items() if self._is_awaiting_takeover(key, each[0])}
+        new = {key for key in rescues.keys() - self._orders.keys() if self._is_awaiting_takeover(key, rescues[key])}
+        epochs: defaultdict[CopysetKey, list[tuple[int, int]]] = defaultdict(list)
+        for entry, keys in await find_volumes(context.tables, new):
+            for key in keys:
+                # During a restore, the volume gets its new epoch only later. It will be at least this one.
+                epoch = entry.epoch if rescues[key].is_fenced else context.next_epoch(entry.epoch)
+                epochs[key].append((entry.id, epoch))
+        for key in sorted(new):
+            rescue = rescues[key]
+            order = Order(
+                OrderKind.RESCUE,
+                key,
+                rescue.epoch,
+                term=rescue.term,
+                volume_epochs=tuple(epochs[key]),
+                partitions=self._filesystems.list_partitions(key, is_fenced=rescue.is_fenced),
+            )
+            self._orders[key] = rescue, order
+
+    async def _finish(self, unrepaired: Collection[CopysetKey]) -> None:
+        """End the rescues whose survivor has taken over, except those in whose copyset a volume awaits its repair."""
+        done = [
+            key
+            for key, rescue in self._list_pending(is_fenced=True).items()
+            if key not in unrepaired and not self._is_awaiting_takeover(key, rescue)
+        ]
+        await self._store(dict.fromkeys(done))
+        for key in done:
+            self._context.on_event("copyset_rescued", {"copyset": key})

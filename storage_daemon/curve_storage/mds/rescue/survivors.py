@@ -1,0 +1,135 @@
+"""Decide what becomes of the copysets that have members on lost disks. This module performs no I/O.
+
+The replicas' own memberships count, and not the copyset's record, which lags behind a membership change. A *survivor*
+is an intact replica on a disk that is not lost. A member is *gone* if it can never vote again: its disk is lost or
+retired, or its replica is corrupt or missing. It is *silent* if the MDS does not know the state of its replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Set
+from dataclasses import dataclass
+from enum import Enum
+
+from curve_storage.mds.state.records import CopysetRecord
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.view.builder import RETIRED
+from curve_storage.mds.view.reports import ClusterMonitor, DiskState, OnlineState, ReplicaReport
+
+
+class Outcome(Enum):
+    """What becomes of a copyset. The values match `RescueOutcome` in mds.proto."""
+
+    QUORUM = 0
+    SURVIVOR = 1
+    WAITING = 2
+    NO_SURVIVOR = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Assessment:
+    """The outcome for one copyset.
+
+    Attributes:
+        survivor: The member with the most current replica, for the outcome SURVIVOR.
+        awaited: The silent members, for the outcome WAITING.
+    """
+
+    outcome: Outcome
+    survivor: int = 0
+    awaited: tuple[int, ...] = ()
+
+
+class Assessor:
+    """Assesses copysets at one moment, on the assumption that the chunkservers in `lost` never return."""
+
+    def __init__(self, tables: Tables, monitor: ClusterMonitor, lost: Set[int], now: float) -> None:
+        self._tables = tables
+        self._monitor = monitor
+        self._lost = lost
+        self._now = now
+
+    def is_affected(self, key: CopysetKey) -> bool:
+        """Return whether a copyset has a lost voter, according to its record or to one of its replicas."""
+        record = self._tables.copysets[key]
+        voters = set(record.members)
+        for report in self._reports(key).values():
+            # A replica with an older epoch has left the copyset, or has yet to learn of a completed change.
+            if report.epoch >= record.epoch:
+                voters.update(report.voters, report.outgoing)
+        return not self._lost.isdisjoint(voters)
+
+    def assess(self, key: CopysetKey) -> Assessment:
+        """Return whether a copyset can still elect a leader, and otherwise from which replica it can continue."""
+        record = self._tables.copysets[key]
+        survivors = {member: report for member, report in self._reports(key).items() if _is_member(member, report)}
+        if any(_can_be_elected(report, survivors) for report in survivors.values()):
+            return Assessment(Outcome.QUORUM)
+        best = max(survivors, key=lambda member: (_position(survivors[member]), -member), default=0)
+        members = {*record.members, *(survivors[best].voters + survivors[best].outgoing if best else ())}
+        # A silent member may complete a quorum, or have more of the log.
+        if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):
+            return Assessment(Outcome.WAITING, awaited=awaited)
+        return Assessment(Outcome.SURVIVOR, best) if best else Assessment(Outcome.NO_SURVIVOR)
+
+    def is_settled(self, key: CopysetKey) -> bool:
+        """Return whether the reported logs of a copyset's survivors are final, because nobody can append to them."""
+        return all(
+            self._lost <= self._monitor.servers[member].beat.lost and not report.leader
+            for member, report in self._reports(key).items()
+        )
+
+    def is_gone(self, member: int, record: CopysetRecord) -> bool:
+        """Return whether a member of a copyset can never vote in it again."""
+        known = self._tables.chunkservers.get(member)
+        if member in self._lost or (known is not None and known.admin == RETIRED):
+            return True
+        if not self._is_reporting(member):
+            return False
+        report = self._monitor.servers[member].replicas.get((record.pool, record.id))
+        # The missing replica of a new copyset has yet to be created.
+        return record.established if report is None else report.corrupt
+
+    def count_missing_entries(self, key: CopysetKey, survivor: int) -> int | None:
+        """Return how many entries a survivor lacks at least, or None if no lost leader has reported its log."""
+        leader = self._monitor.leaders.get(key)
+        if leader is None or leader.leader not in self._lost:
+            return None
+        servers = self._monitor.servers
+        applied = max(servers[holder].replicas[key].applied for holder in self._monitor.holders[key])
+        return max(0, applied - servers[survivor].replicas[key].last_index)
+
+    def _is_silent(self, member: int, record: CopysetRecord) -> bool:
+        return not self.is_gone(member, record) and member not in self._reports((record.pool, record.id))
+
+    def _is_reporting(self, member: int) -> bool:
+        state = self._monitor.servers.get(member)
+        if state is None or not state.has_full_report or state.beat.disk is DiskState.ERROR:
+            return False
+        return self._monitor.online(member, self._now) is OnlineState.ONLINE
+
+    def _reports(self, key: CopysetKey) -> dict[int, ReplicaReport]:
+        """Return the reports of a copyset's intact replicas on the disks that work and are not lost."""
+        holders = (each for each in self._monitor.holders.get(key, ()) if each not in self._lost)
+        reports = {each: self._monitor.servers[each].replicas[key] for each in holders if self._is_reporting(each)}
+        return {member: report for member, report in reports.items() if not report.corrupt}
+
+
+def _is_member(member: int, report: ReplicaReport) -> bool:
+    """Return whether a replica is in its own membership. A new one is not until it has caught up, and may be empty."""
+    return member in report.voters or member in report.outgoing or member in report.learners
+
+
+def _position(report: ReplicaReport) -> tuple[int, int]:
+    """Return the end of a replica's log, by which Raft compares candidates."""
+    return report.last_term, report.last_index
+
+
+def _can_be_elected(candidate: ReplicaReport, survivors: dict[int, ReplicaReport]) -> bool:
+    """Return whether the survivors that would vote for a replica are a quorum of its membership."""
+    votes = {member for member, report in survivors.items() if _position(report) <= _position(candidate)}
+    return _is_majority(votes, candidate.voters) and (not candidate.outgoing or _is_majority(votes, candidate.outgoing))
+
+
+def _is_majority(votes: set[int], voters: Collection[int]) -> bool:
+    return len(votes.intersection(voters)) > len(voters) // 2

@@ -1,0 +1,158 @@
+"""Fence and repair the volumes that have data in a copyset that is being rescued.
+
+The survivor may lack acknowledged writes, so no device or object server may continue with what it has cached. Each
+volume is treated as if its node had failed: it gets a new epoch, and its holder must attach it again.
+
+The survivor may also lack what the MDS has sent: allocations, the key and the list of snapshots (the *cut*). To
+*repair* a volume is to send these again. A snapshot that the survivor had missed then has its latest contents, which
+can differ from what a backup or a standby site has read. `EntryRecord.rescued_sn` therefore makes a comparison with an
+older snapshot report every block as changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Set
+
+from msgspec.structs import replace
+
+from curve_storage.aio.pacing import batches, cooperatively
+from curve_storage.aio.tasks import gather_all
+from curve_storage.errors import CurveError, NotLeader
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.volumes import chunk_ids, sharing
+from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
+from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.facts import FactRecorder
+from curve_storage.mds.volumes.sessions import Sessions
+
+_CONCURRENT_VOLUMES = 32
+
+
+async def find_volumes(tables: Tables, copysets: Set[CopysetKey]) -> list[tuple[EntryRecord, list[CopysetKey]]]:
+    """Return the volumes that have a segment in these copysets, even in a snapshot, each with the ones that it uses."""
+    found = []
+    async for volume in cooperatively(sorted({*tables.segments, *tables.held}) if copysets else [], 5):
+        keys = [key for key in tables.copysets_with_layers(volume) if key in copysets]
+        if keys and (entry := tables.entries.get(volume)) is not None:
+            found.append((entry, keys))
+    return found
+
+
+def _with_clients_fenced(entry: EntryRecord, epoch: int) -> EntryRecord:
+    """Return a volume that is still attached, with an epoch at which no existing client can open it again."""
+    for node in entry.shared:
+        entry = sharing.with_fenced_node(entry, node, epoch)
+    hosts = entry.hosts if entry.shared else ()
+    return replace(entry, epoch=epoch, generation=0, hosts=hosts, attach_epoch=0)
+
+
+class VolumeRescue:
+    """Carries out the parts of a rescue that concern volumes."""
+
+    def __init__(
+        self,
+        context: MdsContext,
+        caller: CopysetCaller,
+        sessions: Sessions,
+        allocations: ChunkAllocations,
+        cuts: Cuts,
+        facts: FactRecorder,
+    ) -> None:
+        self._context = context
+        self._caller = caller
+        self._sessions = sessions
+        self._allocations = allocations
+        self._cuts = cuts
+        self._facts = facts
+
+    async def fence(self, copysets: Set[CopysetKey]) -> None:
+        """Give the volumes of these copysets new epochs, and mark them as rescued. No copyset is contacted."""
+        tables = self._context.tables
+        async for batch in batches(await find_volumes(tables, copysets), _CONCURRENT_VOLUMES):
+            await gather_all([self._fence_volume(entry.id) for entry, _ in batch])
+        # A volume's *facts*, the copy of its records for a restore of the metadata, can be in any copyset.
+        homes = [volume for volume, home in tables.homes.items() if not copysets.isdisjoint(home.copysets)]
+        async for volumes in batches(homes, _CONCURRENT_VOLUMES):
+            await gather_all([self._facts.record_again(volume) for volume in volumes])
+
+    async def _fence_volume(self, volume: int) -> None:
+        context = self._context
+        async with context.locks.hold(volume):
+            if (entry := context.tables.entries.get(volume)) is None:
+                return
+            entry = _with_clients_fenced(entry, context.next_epoch(entry.epoch))
+            # A `rescued_ms` of 0 would mean "never".
+            entry = replace(entry, needs_repair=True, rescued_sn=entry.sn, rescued_ms=max(1, context.now_ms()))
+            await self._sessions.commit_epoch(entry)
+        context.on_event("volume_fenced", {"volume": volume, "epoch": entry.epoch, "why": "rescue"})
+
+    async def repair_all(self) -> set[CopysetKey]:
+        """Repair the volumes whose copysets are all available, and return the copysets of those that remain."""
+        tables = self._context.tables
+        async for volumes in batches(self._list_unrepaired(), _CONCURRENT_VOLUMES):
+            await gather_all([self._try_to_repair(volume) for volume in volumes if self._is_available(volume)])
+        return {key for volume in self._list_unrepaired() for key in tables.copysets_with_layers(volume)}
+
+    def _list_unrepaired(self) -> list[int]:
+        tables = self._context.tables
+        return sorted(volume for volume in tables.rescued_volumes if tables.entries[volume].needs_repair)
+
+    def _is_available(self, volume: int) -> bool:
+        context = self._context
+        now = context.clock.monotonic()
+        records = map(context.tables.copysets.get, context.tables.copysets_with_layers(volume))
+        return all(each is not None and context.monitor.is_available(each, now) for each in records)
+
+    async def _try_to_repair(self, volume: int) -> None:
+        try:
+            await self._repair(volume)
+        except NotLeader:
+            raise
+        except CurveError as error:
+            self._context.on_event("volume_repair_failed_will_retry", {"volume": volume, "why": str(error)})
+
+    async def _repair(self, volume: int) -> None:
+        context = self._context
+        timeout = context.config.fence_timeout
+        async with context.locks.hold(volume):
+            if (entry := context.tables.entries.get(volume)) is None:
+                return
+            copysets = context.tables.copysets_with_layers(volume)
+            # The facts must say that the volume was rescued before the copysets' records stop saying so.
+            await self._facts.record(volume, timeout)
+            # A purged volume has no clients, and copysets that have deleted it refuse every epoch.
+            if entry.status != DELETING:
+                await self._caller.fence(volume, entry.epoch, copysets, timeout)
+                entry = replace(entry, fenced_epoch=entry.epoch)
+            await self._facts.send_key(entry, copysets, timeout)
+            await self._announce_segments(entry, timeout)
+            if entry.cut_version:
+                await self._cuts.send(self._cuts.current(entry), copysets, timeout)
+            await context.state.commit(replace(entry, needs_repair=False))
+
+    async def _announce_segments(self, entry: EntryRecord, timeout: float) -> None:
+        """Allocate the chunks that a copyset lacks. Those that it has are not changed."""
+        tables = self._context.tables
+        segments: Iterable[SegmentRecord] = [*tables.segments_of(entry.id).values(), *tables.held_segments(entry.id)]
+        # An unfinished clone or rollback creates its chunks itself.
+        if (clone := entry.pending_clone) is not None:
+            segments = [each for each in segments if chunk_ids.serial_of(each.first_chunk) != clone.serial]
+        if (restore := entry.pending_restore) is not None:
+            in_backup = [each for each in segments if restore.covers(each.index)]
+            await self._allocations.announce(entry.id, in_backup, timeout, unrestored=True)
+        await self._allocations.announce(entry.id, segments, timeout)
+
+    async def accept(self) -> list[str]:
+        """Stop reporting the rescued volumes that are usable again, and return their paths."""
+        context = self._context
+        paths = []
+        for volume in sorted(context.tables.rescued_volumes):
+            async with context.locks.hold(volume):
+                entry = context.tables.entries.get(volume)
+                if entry is not None and not entry.needs_repair:
+                    await context.state.commit(replace(entry, rescued_ms=0))
+                    paths.append(entry.original_path or context.tables.path(entry))
+        return paths
