@@ -13,6 +13,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.proto.mds_pb2 import VolumeRef
+from curve_storage.snapshotclone.replication import blocks
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.simulation.cluster.steady_load import retry_until_ready
@@ -87,6 +88,27 @@ def test_standby_that_lost_a_volume_gets_it_again() -> None:
         a.store.away = False
         a.write(**SECOND)
         b.until(lambda: b.read_point() == SECOND, 60, 2)
+
+
+@pytest.mark.parametrize("rescued", ["primary", "standby"])
+def test_sites_become_equal_after_a_rescue_has_made_their_common_point_differ(
+    rescued: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with replicating() as (a, b):
+        # The sites then differ in a block of which no copyset records a later change.
+        with monkeypatch.context() as patch:
+            patch.setattr(blocks, "write", lambda *_: asyncio.sleep(0))
+            a.write(data="...x")
+            first = b.status().last_point.snapshot
+            b.until(lambda: b.status().last_point.snapshot != first)
+            a.sleep(10)
+        assert b.read_point() == FIRST
+        site = a if rescued == "primary" else b
+        term = site.world.term()
+        leader = next(each for each in site.world.mds if each.daemon._term is term)
+        site.do(term.rescue._volumes.fence(term.context.tables.copysets.keys()), leader.process)
+        a.write(data="b...")
+        b.until(lambda: b.read_point().get("data") == "baax", 60, 2)
 
 
 def test_planned_move_does_not_complete_without_a_volume() -> None:

@@ -27,6 +27,8 @@ from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.model.holder import ReplicationHolder
+from curve_storage.model.standby_content import Receiving, Reverting
 
 _CONCURRENT_VOLUMES = 32
 
@@ -45,6 +47,9 @@ def _with_clients_fenced(entry: EntryRecord, epoch: int) -> EntryRecord:
     """Return a volume that is still attached, with an epoch at which no existing client can open it again."""
     for node in entry.shared:
         entry = sharing.with_fenced_node(entry, node, epoch)
+    # A standby volume must not continue a transfer from its recorded offset, because it may lack the data before it.
+    if isinstance(entry.holder, ReplicationHolder) and isinstance(entry.holder.content, Receiving):
+        entry = replace(entry, holder=replace(entry.holder, content=Reverting(f"{epoch:08x}")))
     hosts = entry.hosts if entry.shared else ()
     return replace(entry, epoch=epoch, generation=0, hosts=hosts, attach_epoch=0)
 

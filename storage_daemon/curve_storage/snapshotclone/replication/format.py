@@ -138,6 +138,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
         key_in_use: The fingerprint of the key that encrypts this state. Both sites have it, if they share any.
         confirmation: What a primary with idle volumes sends instead of a new point. The standby acknowledges it by
             repeating it.
+        needs_full_copy: A standby's newest point may have lost writes in a rescue, so no changes can be applied to it.
     """
 
     id: Id
@@ -157,6 +158,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     keys: Annotated[tuple[Id, ...], Meta(max_length=MAX_MASTER_KEYS)] = ()
     key_in_use: Id | None = None
     confirmation: Confirmation | None = None
+    needs_full_copy: bool = False
 
     @property
     def head(self) -> PointId | None:

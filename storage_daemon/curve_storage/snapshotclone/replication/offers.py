@@ -38,7 +38,7 @@ def find_outgoing(own: State, peer: State | None) -> Send | None:
     """
     if peer is None or peer.role != "standby":
         return None
-    base = find_common(own, peer)
+    base = None if peer.needs_full_copy else find_common(own, peer)
     offer = own.offer
     if offer and offer.base == base and offer.point in own.points and is_newer(offer.point, peer):
         return Send(offer.point, base, _find_open_damage(peer, offer))
@@ -59,7 +59,8 @@ def find_acceptable(site: Site, peer: State | None) -> Offer | None:
     """Return the incoming offer if this standby has its base, awaits no repair of it, and loses no writes by it."""
     own = site.state
     offer = find_incoming(site.state, peer)
-    if offer is None or offer.base not in (None, *own.points) or _find_open_damage(own, offer):
+    usable_bases = () if own.needs_full_copy else own.points
+    if offer is None or offer.base not in (None, *usable_bases) or _find_open_damage(own, offer):
         return None
     return None if find_unsafe_point(site, peer) else offer
 

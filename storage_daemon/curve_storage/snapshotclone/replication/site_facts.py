@@ -53,6 +53,12 @@ def is_at_newest_point(local: LocalVolumes) -> bool:
     return bool(local.points) and local.find_marked_point() == max(local.points)
 
 
+def needs_full_copy(local: LocalVolumes) -> bool:
+    """Return whether this is a standby whose newest point may have lost writes in a rescue of its copysets."""
+    snapshots = local.points[max(local.points)].snapshots.values() if local.points else ()
+    return local.record.settings.role == "standby" and any(each.predates_rescue for each in snapshots)
+
+
 def has_lost_volume(local: LocalVolumes) -> bool:
     """Return whether the incomplete point was complete once. If it has no snapshots, they were never taken."""
     return bool(local.incomplete and local.incomplete.snapshots)
