@@ -59,11 +59,12 @@ AREAS = {
     "block": Area(
         unit="block replica_server",
         simulation="batched_appends cluster_simulation encryption external_payloads full_* hostile_client "
-        "local_volumes long_hangs lost_majority nearest_reads open_files persistent_faults shared_volumes "
-        "snapshot_operations stalls unavailable_chunkservers",
+        "local_volumes long_hangs lost_majority nearest_reads open_files persistent_faults rescue "
+        "shared_volumes snapshot_operations stalls unavailable_chunkservers",
         integration="block chaos playground/test_clone_space.py playground/test_corruption.py "
         "playground/test_crashes.py playground/test_faults.py playground/test_fencing.py playground/test_tenants.py "
-        "playground/test_disk_processes.py playground/test_tls_mode.py playground/test_*_volumes.py",
+        "playground/test_disk_processes.py playground/test_tls_mode.py playground/test_*_volumes.py "
+        "playground/test_rescue.py",
     ),
     "charts": Area(unit="charts"),
     "cli": Area(unit="cli", integration="docs playground/test_cli.py playground/test_demo.py"),

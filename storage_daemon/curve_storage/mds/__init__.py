@@ -18,6 +18,7 @@ Subpackages:
 - `volumes`: the volume namespace, attachments, sessions and segment allocation.
 - `snapshots`: snapshots, clones and rollback of volumes.
 - `filesystems`: file systems and their mounts.
+- `rescue`: continuing from a minority of replicas, after disks were declared lost.
 - `restore`: restoring the metadata from a backup.
 - `api`: the gRPC services.
 

@@ -212,7 +212,7 @@ def _check_rescued_data(context: MdsContext) -> Iterable[HealthReason]:
         progress = f"; {waiting} volumes cannot be used until the rescue has finished" if waiting else ""
         yield HealthReason(
             "data_rescued",
-            f"{' and '.join(names)} continue from a minority of their replicas, and may LACK their last writes"
+            f"{' and '.join(names)} may LACK the last writes, after a rescue from a minority of replicas"
             f"{progress}. {remedy('data_rescued')}",
             volume_ids=tuple(each.id for each in volumes),
         )

@@ -1994,7 +1994,7 @@ class RescuedCopyset(_message.Message):
     """The disk with the most current replica."""
     missing_entries: _builtins.int
     """How many committed log entries the survivor lacked when the lost disks last reported. It may lack later ones too.
-    Not set if this MDS has no report from their leader.
+    Not set if the reports do not tell.
     """
     @_builtins.property
     def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

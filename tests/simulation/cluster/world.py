@@ -316,6 +316,10 @@ class StorageMachine:
 
     def _failed(self, error: CurveError) -> None:
         """Exit the process immediately after a disk failure, as the real `main` does."""
+        if "declared lost" in error.what:
+            self.world.note(self.process.name, f"stops for good: {error}")
+            self.world.kill(self.process, power=False)
+            raise Killed
         if not self.disk.errors:
             self.world.fail(f"{self.process.name} gives up: {error}")
             return

@@ -34,6 +34,7 @@ BATCHED_APPENDS = "batches for the slower follower"
 SNAPSHOT_OPERATIONS = "snapshot operations"
 INSTANT_RESTORE = "instant restore"
 RESTORE_INDEPENDENCE = "restores from a changing bucket"
+RESCUE = "rescues"
 MONTH = "a month of backups"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
@@ -97,6 +98,7 @@ def all_mutations() -> list[Mutation]:
         nearest_reads,
         object_servers,
         protection,
+        rescue,
         shared_volumes,
         snapshot_operations,
         storage,
@@ -106,5 +108,5 @@ def all_mutations() -> list[Mutation]:
 
     assert clusters and coherence and consensus and mutations_of_files and storage and instant_restore and nearest_reads
     assert layers and maintenance and object_servers and shared_volumes and snapshot_operations and external_payloads
-    assert write_tickets and batched_appends and protection
+    assert write_tickets and batched_appends and protection and rescue
     return MUTATIONS

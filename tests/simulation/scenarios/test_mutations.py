@@ -29,6 +29,7 @@ from tests.simulation.mutations.registry import (
     OPEN_FILES,
     PAYLOAD_SCENARIOS,
     PAYLOADS,
+    RESCUE,
     RESTORE_INDEPENDENCE,
     SHARED_VOLUMES,
     SNAPSHOT_OPERATIONS,
@@ -49,6 +50,7 @@ from tests.simulation.scenarios import (
     test_object_servers,
     test_open_files,
     test_persistent_faults,
+    test_rescue,
     test_restore_independence,
     test_shared_volumes,
     test_snapshot_operations,
@@ -121,6 +123,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_instant_restore.CHECKS[focus]()
     elif kind == RESTORE_INDEPENDENCE:
         test_restore_independence.CHECKS[focus]()
+    elif kind == RESCUE:
+        test_rescue.CHECKS[focus]()
     elif kind == MONTH:
         test_backup_month.CHECKS[focus]()
     elif kind == FULL:

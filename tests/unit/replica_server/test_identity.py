@@ -13,7 +13,7 @@ from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.daemon import ReplicaDaemon
-from curve_storage.replica_server.disk import identity
+from curve_storage.replica_server.disk import identity, lost_members
 from curve_storage.replica_server.disk.address_book import AddressBook
 from curve_storage.system import mirrored_file
 from curve_storage.system.atomic_file import add_checksum, verify_checksum, write_atomic
@@ -225,3 +225,11 @@ async def test_chunkserver_uses_the_last_known_cluster_time_when_it_starts_witho
     clock.advance(5000)
     assert second.cluster_clock.wall() * 1000 < told + 60_000
     await second.stop()
+
+
+def test_lost_members_are_stored_and_a_damaged_file_names_none(tmp_path: Path) -> None:
+    assert lost_members.LostMembers(tmp_path).add([2, 3])
+    assert not lost_members.LostMembers(tmp_path).add([3])
+    path = tmp_path / lost_members.FILE
+    path.write_bytes(path.read_bytes().replace(b"3", b"1"))
+    assert not lost_members.LostMembers(tmp_path).ids

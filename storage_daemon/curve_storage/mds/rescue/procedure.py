@@ -105,12 +105,13 @@ class RescueProcedure:
     async def _choose_survivors(self) -> None:
         context = self._context
         tables = context.tables
+        suspects = find_suspect_copysets(tables, context.monitor, context.clock.monotonic())
+        # Most runs choose nothing, and need not keep heartbeats waiting for the lock.
+        if not (due := [key async for key in cooperatively(sorted(suspects)) if self._choose_survivor(key)]):
+            return
         async with context.topology_lock:
-            chosen = []
-            suspects = find_suspect_copysets(tables, context.monitor, context.clock.monotonic())
-            async for key in cooperatively(sorted(suspects)):
-                if (rescue := self._choose_survivor(key)) is not None:
-                    chosen.append(replace(tables.copysets[key], rescue=rescue))
+            rescues = [(key, self._choose_survivor(key)) async for key in cooperatively(due)]
+            chosen = [replace(tables.copysets[key], rescue=rescue) for key, rescue in rescues if rescue is not None]
             await context.state.commit_in_batches(chosen)
         for record in chosen:
             context.on_event("copyset_rescue_started", {"copyset": (record.pool, record.id), "rescue": record.rescue})
@@ -118,7 +119,8 @@ class RescueProcedure:
     def _choose_survivor(self, key: CopysetKey) -> PendingRescue | None:
         """Return the rescue that a copyset needs and can begin now, if any."""
         context = self._context
-        record = context.tables.copysets[key]
+        if (record := context.tables.copysets.get(key)) is None:
+            return None
         assessor = Assessor(context.tables, context.monitor, context.tables.lost, context.clock.monotonic())
         earlier = record.rescue
         # The chosen member may have taken over already, even if it is silent. Only its loss allows another choice.

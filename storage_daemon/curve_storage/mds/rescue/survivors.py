@@ -91,13 +91,17 @@ class Assessor:
         return record.established if report is None else report.corrupt
 
     def count_missing_entries(self, key: CopysetKey, survivor: int) -> int | None:
-        """Return how many entries a survivor lacks at least, or None if no lost leader has reported its log."""
+        """Return how many entries a survivor lacks at least, or None if the reports do not tell."""
         leader = self._monitor.leaders.get(key)
         if leader is None or leader.leader not in self._lost:
             return None
         servers = self._monitor.servers
         applied = max(servers[holder].replicas[key].applied for holder in self._monitor.holders[key])
-        return max(0, applied - servers[survivor].replicas[key].last_index)
+        if (missing := applied - servers[survivor].replicas[key].last_index) > 0:
+            return missing
+        # Leaders report their logs only now and then, so that proves nothing about a replica that was not following.
+        was_down = servers[survivor].online_since > servers[leader.leader].last_seen
+        return None if was_down or survivor in leader.behind else 0
 
     def _is_silent(self, member: int, record: CopysetRecord) -> bool:
         return not self.is_gone(member, record) and member not in self._reports((record.pool, record.id))

@@ -1,0 +1,490 @@
+"""Test `curve rescue`: lagging survivors, interruptions at every step, and lost disks that return."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import stat
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client import metadata_backup
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.consensus.api import GroupStatus, Role
+from curve_storage.errors import FailedPrecondition, Fenced, NotFound
+from curve_storage.fs.admin import fsck, lifecycle
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
+from curve_storage.mds.rescue.procedure import EPOCH_JUMP
+from curve_storage.model.holder import NodeHolder
+from curve_storage.proto import filesystems_pb2
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.rpc import holder_messages
+from curve_storage.units import BLOCK_SIZE, GiB, KiB
+from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
+from tests.simulation.cluster.steady_load import retry_until_ready
+from tests.simulation.cluster.world import StorageMachine
+from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.world import FILESYSTEM, FilesWorld, MetaMachine
+from tests.simulation.runtime.disk import Disk
+from tests.simulation.runtime.patches import simulated
+
+pytestmark = pytest.mark.timeout(600)
+slow = pytest.mark.slow
+
+
+class Rescuer(Administrator):
+    """Administers one pool of `disks`, and checks all the time that no copyset has two leaders."""
+
+    def __init__(self, world: FilesWorld, scenario: Callable[[Any], Awaitable[None]], replicas: int) -> None:
+        super().__init__(world, scenario)
+        self.disks = list(world.chunkservers)
+        self.survivor = self.disks[0]
+        self.allows_cut_off_leaders = False
+        self._replicas = replicas
+        self._leaders: dict[tuple[int, int], int] = {}
+
+    async def prepare(self) -> None:
+        self._watch_leaders()
+        is_meta = isinstance(self.survivor, MetaMachine)
+        pool = pb.CreatePoolRequest(name="fs_meta" if is_meta else "default", replicas=self._replicas, copysets=2)
+        pool.kind = pb.POOL_KIND_META if is_meta else pb.POOL_KIND_BLOCK
+        await self.until("all disks have registered", lambda: all(each.serving for each in self.disks))
+        await retry_until_ready(lambda: self.mds.topology.CreatePool(pool, timeout=10))
+        await self.until("all replicas exist", lambda: not self.tables.unestablished)
+        self.ids = {each: each.host.member_id for each in self.disks}
+
+    def _watch_leaders(self) -> None:
+        leaders = defaultdict(list)
+        for machine in self.disks:
+            for status in self.statuses(machine):
+                if status.role is Role.LEADER:
+                    member = machine.host.member_id
+                    leaders[status.group].append(status.membership.epoch > EPOCH_JUMP)
+                    if self._leaders.setdefault((status.group, status.term), member) != member:
+                        self.world.fail(f"group {status.group} has two leaders in term {status.term}")
+        if not self.allows_cut_off_leaders and any(len(set(each)) > 1 for each in leaders.values()):
+            self.world.fail("a copyset has two leaders: one from before its rescue, and one from after it")
+        self.world.scheduler.later(0.05, self._watch_leaders)
+
+    def statuses(self, machine: StorageMachine) -> list[GroupStatus]:
+        return machine.host.statuses() if machine.serving else []
+
+    def reasons(self) -> dict[str, str]:
+        return {each.code: each.message for each in self.world.term().health.evaluate()}
+
+    def stop(self, *machines: StorageMachine) -> None:
+        for machine in machines:
+            self.world.kill(machine.process, power=True)
+
+    def start(self, *machines: Any) -> None:
+        for machine in machines:
+            self.world.scheduler.later(0.01, machine.process.start)
+
+    def cut(self, first: list[Any], second: list[Any]) -> None:
+        """Cut all links between two groups of machines, and restore the others."""
+        links = {(a.process.name, b.process.name) for a in first for b in second}
+        self.world.network.set_cut(links | {(b, a) for a, b in links})
+
+    async def lose(self, *machines: StorageMachine) -> None:
+        self.stop(*machines)
+        await asyncio.sleep(4)
+
+    def replace(self, *machines: StorageMachine) -> None:
+        for machine in machines:
+            machine.format()
+        self.start(*machines)
+
+    async def rescue(self, *machines: StorageMachine, dry_run: bool = False) -> pb.RescueReply:
+        request = pb.RescueRequest(disks=[each.process.name for each in machines], dry_run=dry_run)
+        return await self.call(self.mds.topology.Rescue, request)
+
+    async def until_rescued(self) -> None:
+        def is_rescued() -> bool:
+            copysets = self.tables.copysets.values()
+            return all(each.epoch > EPOCH_JUMP and not each.rescue for each in copysets)
+
+        await self.until("all copysets are rescued", is_rescued)
+
+    async def accept(self, name: str) -> None:
+        """Check that the only remaining problem is the report of `name`, and that accepting it ends that."""
+        await self.until("the replicas are rebuilt", lambda: self.reasons().keys() <= {"data_rescued"})
+        assert name in self.reasons().get("data_rescued", ""), f"the rescue of {name} is not reported"
+        await self.call(self.mds.topology.AcceptRescue, pb.Empty())
+        assert not self.reasons()
+
+    def interrupt(self, step: str, victim: str) -> list[str]:
+        """Crash the MDS or the survivor as soon as a step has been taken. The result lists the step once it has."""
+        done: list[str] = []
+
+        def check() -> None:
+            term = self.world.term()
+            if term is None or not STEPS[step](self):
+                self.world.scheduler.later(0.001, check)
+                return
+            done.append(step)
+            leader = next(each for each in self.world.mds if each.daemon._term is term)
+            self.crash((leader if victim == "mds" else self.survivor).process)
+
+        check()
+        return done
+
+    def rescues(self) -> list[Any]:
+        return [each.rescue for each in self.tables.copysets.values() if each.rescue]
+
+    def taken_over(self) -> list[GroupStatus]:
+        return [each for each in self.statuses(self.survivor) if each.membership.epoch > EPOCH_JUMP]
+
+    # ---- Clients
+
+    async def attach(self, path: str) -> BlockVolume:
+        """Attach a volume to a node, and open it as its device would."""
+        holder = holder_messages.encode(NodeHolder("node"))
+        request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=path), holder=holder)
+        epoch = (await self.call(self.mds.namespace.AttachVolume, request)).epoch
+        return await BlockVolume.open(self.connection, path=path, epoch=epoch, timeout=None)
+
+    async def mount(self, number: int) -> RemoteMetadataClient:
+        """Register a mount, and return its client. It never renews its token, so only the metaservers can stop it."""
+        wish = filesystems_pb2.Mount(id=number, node="node", path="/mnt")
+        request = partial(
+            self.call, self.mds.filesystems.OpenMount, filesystems_pb2.MountRequest(name=FILESYSTEM, mount=wish)
+        )
+        grant = AccessGrant(await request(), request, 1)
+        monitor = StallMonitor(self.connection.clock, grant.where)
+        return RemoteMetadataClient(self.connection, grant, monitor, session=number, timeout=None)
+
+
+STEPS: dict[str, Callable[[Rescuer], object]] = {
+    "declared": lambda site: site.tables.lost,
+    "ignored": lambda site: site.survivor.serving and site.survivor.server.daemon.heartbeat.lost,
+    "chosen": lambda site: site.rescues(),
+    "clients fenced": lambda site: (
+        site.tables.rescued_volumes or any(each.rescued_ms for each in site.tables.filesystems.values())
+    ),
+    "fence recorded": lambda site: any(each.is_fenced for each in site.rescues()),
+    "ordered": lambda site: site.taken_over(),
+    "elected": lambda site: any(each.role is Role.LEADER for each in site.taken_over()),
+    "reported": lambda site: any(each.epoch > EPOCH_JUMP for each in site.tables.copysets.values()),
+    "finished": lambda site: site.taken_over() and not site.rescues(),
+    "rebuilding": lambda site: any(each.membership.learners for each in site.taken_over()),
+}
+
+
+def run(scenario: Callable[[Any], Awaitable[None]], *, files: bool = False, disks: int = 3, seed: int = 5) -> None:
+    world = FilesWorld(seed)
+    world.storm = False
+    world.min_external_bytes = 16 * KiB
+    world.ledger = SimpleNamespace(applied=lambda *_: None)  # The ledger would object to the loss of commands.
+    if seed % 2:
+        world.rotate_key()
+    world.chunkservers += [(MetaMachine if files else StorageMachine)(world, number + 1) for number in range(disks)]
+    run_to_end(Rescuer(world, scenario, disks), simulated_files(world) if files else simulated(world))
+
+
+async def lose_majority_of_volumes(site: Rescuer, *, step: str = "", victim: str = "") -> None:
+    """The survivor has missed writes, a snapshot, an allocation and a fence. Its peers are erased."""
+    survivor, *others = site.disks
+    await site.create("/v", "abc.")
+    await site.create("/taken", "t...")
+    former = await site.attach("/taken")
+    await asyncio.sleep(1)
+    site.stop(survivor)
+    await site.write("/v", "..xy")
+    missed = await site.snapshot("/v@missed")
+    await site.call(site.mds.namespace.ReleaseVolume, pb.ReleaseVolumeRequest(volume=pb.VolumeRef(path="/taken")))
+    await site.attach("/taken")
+    device = await site.attach("/v")
+    await site.lose(*others)
+    site.start(survivor)
+    site.replace(*others)
+    await site.until("the erasure is noticed", lambda: "disk_erased" in site.reasons() and survivor.serving)
+    await asyncio.sleep(1)
+    assert "curve rescue" in site.reasons()["copyset_unavailable"]
+    assert not any("Restart it" in message for message in site.reasons().values())
+    waiting = [asyncio.ensure_future(each.write(0, b"!" * BLOCK_SIZE)) for each in (device, former)]
+
+    preview = await site.rescue(*others, dry_run=True)
+    assert {each.id for each in preview.disks} == {site.ids[each] for each in others}
+    assert {each.name for each in preview.volumes} == {"/v", "/taken"}
+    assert {each.survivor for each in preview.copysets} == {site.ids[survivor]}
+    assert not any(each.HasField("missing_entries") and not each.missing_entries for each in preview.copysets)
+    assert not site.tables.lost
+
+    interrupted = site.interrupt(step, victim) if step else [""]
+    await site.rescue(*others)
+    await site.until_rescued()
+    for write in waiting:
+        with pytest.raises(Fenced):
+            await write
+    await site.expect({"/v": "abc.", "/v@missed": "abc.", "/taken": "t..."})
+    await (await site.attach("/v")).write(GiB, b"z" * BLOCK_SIZE)
+    # A copy of the missed snapshot has "x", so the next increment must replace that block.
+    await site.snapshot("/v@next")
+    changed = await site.extents("/v@next", missed.sn)
+    assert any(start <= OFFSETS[2] < start + length for start, length in changed), "an increment lacks a block"
+    await site.accept("/v")
+    assert interrupted
+    site.stop(survivor)
+    await site.expect({"/v": "abcz", "/v@next": "abcz"})
+
+
+async def create_file(mount: RemoteMetadataClient, name: str) -> int:
+    command = CreateInode(ROOT_INO, name.encode(), stat.S_IFREG | 0o644, 0, 0, 0, 0)
+    return (await mount.execute(ROOT_INO, command)).inode.ino
+
+
+async def lose_majority_of_files(site: Rescuer, *, step: str = "", victim: str = "") -> None:
+    """The survivor has missed a file and a mount. Its peers are erased."""
+    survivor, *others = site.disks
+    await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+    known = await site.mount(1)
+    kept = await create_file(known, "kept")
+    await asyncio.sleep(1)
+    site.stop(survivor)
+    unknown = await site.mount(2)
+    missed = await create_file(unknown, "missed")
+    await site.lose(*others)
+    site.start(survivor)
+    site.replace(*others)
+    waiting = [asyncio.ensure_future(create_file(each, "late")) for each in (known, unknown)]
+    await asyncio.sleep(3)
+
+    interrupted = site.interrupt(step, victim) if step else [""]
+    assert [each.name for each in (await site.rescue(*others)).filesystems] == [FILESYSTEM]
+    await site.until_rescued()
+    for command in waiting:
+        with pytest.raises(Fenced):
+            await command
+    assert not site.tables.mounts
+    mount = await site.mount(3)
+    assert await create_file(mount, "new") > missed, "an inode number was issued twice"
+    await site.until("the replicas are rebuilt", lambda: site.reasons().keys() <= {"data_rescued", "no_pool"})
+    assert FILESYSTEM in site.reasons()["data_rescued"]
+    await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+    assert site.reasons().keys() == {"no_pool"}
+    assert interrupted
+    site.stop(survivor)
+    assert (await mount.query(ROOT_INO, Lookup(ROOT_INO, b"kept"))).inode.ino == kept
+    assert (await mount.query(ROOT_INO, Lookup(ROOT_INO, b"late"), expected=(errno.ENOENT,))).errno
+    Disk(site.process)  # The check needs a temporary directory.
+    assert not (await fsck.run(site.connection, FILESYSTEM)).problems
+
+
+def test_volumes_continue_from_a_lagging_survivor() -> None:
+    run(lose_majority_of_volumes)
+
+
+def test_shared_files_continue_from_a_lagging_survivor() -> None:
+    run(lose_majority_of_files, files=True)
+
+
+@slow
+@pytest.mark.parametrize("files", [False, True], ids=["volumes", "files"])
+@pytest.mark.parametrize("victim", ["mds", "survivor"])
+@pytest.mark.parametrize("step", STEPS)
+def test_rescue_is_interrupted(step: str, victim: str, files: bool) -> None:
+    scenario = lose_majority_of_files if files else lose_majority_of_volumes
+    run(partial(scenario, step=step, victim=victim), files=files, seed=list(STEPS).index(step))
+
+
+async def return_without_mds(site: Rescuer) -> None:
+    survivor, *others = site.disks
+    await site.create("/v", "abcd")
+    await site.lose(*others)
+    await site.rescue(*others)
+    await site.until_rescued()
+    for machine in site.world.mds:
+        site.world.kill(machine.process, power=True)
+    site.crash(survivor.process)
+    await asyncio.sleep(4)
+    site.start(*others)
+    await asyncio.sleep(5)
+    assert not any(each.serving for each in others), "a lost disk serves"
+    # They remember it, even when they can reach nobody but each other.
+    site.cut(others, [survivor])
+    site.start(*others)
+    await asyncio.sleep(5)
+    assert not any(each.serving for each in others), "a lost disk serves"
+
+
+def test_lost_disks_that_return_together_stop_without_an_mds() -> None:
+    run(return_without_mds)
+
+
+@slow
+def test_lost_disks_that_have_elected_a_leader_in_isolation_change_nothing() -> None:
+    async def scenario(site: Rescuer) -> None:
+        survivor, *others = site.disks
+        await site.create("/v", "abcd")
+        site.allows_cut_off_leaders = True
+        site.cut(others, [survivor, site, *site.world.mds])
+        await asyncio.sleep(5)
+        await site.rescue(*others)
+        await site.until_rescued()
+        await site.write("/v", "w..z")
+        assert any(status.role is Role.LEADER for each in others for status in site.statuses(each))
+        site.cut([], [])
+        await site.until("the lost disks have stopped", lambda: not any(each.serving for each in others))
+        await site.expect({"/v": "wbcz"})
+
+    run(scenario)
+
+
+@slow
+def test_lost_disks_stay_lost_after_a_restore_of_older_metadata() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, *others = site.disks
+        await site.create("/v", "abcd")
+        backup = site.back_up_metadata()
+        await site.lose(*others)
+        await site.rescue(*others)
+        await site.until_rescued()
+        await site.write("/v", "w..z")
+        await site.restore_metadata(backup)
+        assert site.tables.lost == {site.ids[each] for each in others}
+        site.start(*others)
+        await asyncio.sleep(5)
+        assert not any(each.serving for each in others)
+        site.replace(*others)
+        await site.accept("/v")
+        await site.expect({"/v": "wbcz"})
+
+    run(scenario)
+
+
+@slow
+def test_rescue_lets_a_restore_of_the_metadata_finish() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, *others = site.disks
+        await site.create("/v", "abcd")
+        device = await site.attach("/v")
+        await site.lose(*others)
+        waiting = asyncio.ensure_future(device.write(0, b"!" * BLOCK_SIZE))
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
+        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.rescue(*others)
+        await site.until_rescued()
+        with pytest.raises(Fenced):
+            await waiting
+        site.replace(*others)
+        await site.accept("/v")
+        await site.expect({"/v": "abcd"})
+
+    run(scenario)
+
+
+async def lose_three_of_five(site: Rescuer) -> None:
+    """The more current of two survivors is down at first."""
+    behind, current, *others = sorted(site.disks, key=site.ids.get)
+    await site.create("/v", "abcd")
+    site.stop(behind)
+    await site.write("/v", "wxyz")
+    await asyncio.sleep(1)
+    await site.lose(current, *others)
+    site.start(behind)
+    await asyncio.sleep(3)
+    reply = await site.rescue(*others)
+    assert {tuple(each.awaited) for each in reply.copysets} == {(site.ids[current],)}, "a survivor is not awaited"
+    await asyncio.sleep(15)
+    assert not site.rescues()
+    site.start(current)
+    site.replace(*others)
+    await site.accept("/v")
+    await site.expect({"/v": "wxyz"})
+
+
+@slow
+def test_most_current_of_two_survivors_is_awaited_and_chosen() -> None:
+    run(lose_three_of_five, disks=5)
+
+
+@slow
+def test_second_rescue_after_the_new_member_is_lost_during_its_addition() -> None:
+    async def scenario(site: Rescuer) -> None:
+        survivor, second, third = site.disks
+        await site.create("/v", "abcd")
+        await site.lose(second, third)
+        await site.rescue(second, third)
+        await site.until_rescued()
+        site.replace(second)
+        # In joint consensus, the survivor needs a member that the copyset's record does not have yet.
+        while not any(each.membership.outgoing for each in site.statuses(survivor)):
+            await asyncio.sleep(0.0005)
+        member = second.host.member_id
+        await site.lose(second)
+        await site.call(site.mds.topology.Rescue, pb.RescueRequest(disks=[str(member)]))
+        site.replace(second, third)
+        await site.accept("/v")
+        await site.expect({"/v": "abcd"})
+
+    run(scenario)
+
+
+@slow
+def test_idle_survivor_keeps_its_uncommitted_large_write() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "a..d")
+        device = await site.attach("/v")
+        await site.until("the groups hibernate", lambda: all(each.hibernating for each in site.statuses(site.survivor)))
+        segment = next(iter(site.tables.segments.values()))[0]
+        leader = site.world.term().context.monitor.leaders[segment.pool, segment.copyset_ids()[0]].leader
+        others = [each for each in site.disks if site.ids[each] != leader]
+        site.stop(*others)
+        write = asyncio.ensure_future(device.write(BLOCK_SIZE, b"x" * 64 * KiB))
+        await asyncio.sleep(4)
+        await site.rescue(*others)
+        site.replace(*others)
+        await site.accept("/v")
+        with pytest.raises(Fenced):
+            await write
+        await site.expect({"/v": "ax.d"})
+
+    run(scenario)
+
+
+def test_disks_that_work_are_refused_and_nothing_happens_by_itself() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, second, third = site.disks
+        await site.create("/v", "abcd")
+        with pytest.raises(FailedPrecondition, match="it is online"):
+            await site.rescue(second)
+        with pytest.raises(NotFound):
+            await site.call(site.mds.topology.Rescue, pb.RescueRequest(disks=["99"]))
+        site.cut([second], site.world.mds)
+        await asyncio.sleep(4)
+        with pytest.raises(FailedPrecondition, match="still hears from it"):
+            await site.rescue(second)
+        site.cut([], [])
+
+        # The loss of a minority touches no volume.
+        await site.lose(third)
+        reply = await site.rescue(third)
+        assert (reply.copysets_with_quorum, len(reply.volumes)) == (2, 0)
+        await site.lose(second)
+        await asyncio.sleep(12)
+        assert [each.id for each in (await site.rescue(dry_run=True)).candidates] == [site.ids[second]]
+        assert not site.rescues()
+        site.start(second)
+        site.replace(third)
+        await site.until("the cluster is healthy", lambda: not site.reasons())
+        await site.expect({"/v": "abcd"})
+
+    run(scenario)
+
+
+CHECKS = {
+    "volumes": test_volumes_continue_from_a_lagging_survivor,
+    "files": test_shared_files_continue_from_a_lagging_survivor,
+    "two survivors": test_most_current_of_two_survivors_is_awaited_and_chosen,
+    "return": test_lost_disks_that_return_together_stop_without_an_mds,
+}
+"""The tests that must detect the mutations of `mutations.rescue`, by focus."""
