@@ -15,6 +15,7 @@ WRITES = re.compile(
 
 WRITERS: dict[str, set[str]] = {
     "curve_storage/replica_server/disk/address_book.py": {"`addresses.json`"},
+    "curve_storage/replica_server/disk/lost_members.py": {"`lost.json`"},
     "curve_storage/block/chunkserver/copyset/change_index.py": {"Change index (`changes`)"},
     "curve_storage/block/chunkserver/copyset/registry.py": {"Checkpoint (`meta`)"},
     "curve_storage/block/chunkserver/disk/chunk_file.py": {"Block of a chunk", "Header and checksum table of a chunk"},

@@ -280,7 +280,7 @@ async def test_a_damaged_replica_is_reported_kept_out_and_replaced_only_after_re
     for _ in range(2):  # also after another restart, when the log has already forgotten it
         node.disk.open()
         node.copysets = node.disk.copysets
-        node.heartbeat._copysets = node.heartbeat._orders._copysets = node.copysets
+        node.heartbeat._copysets = node.heartbeat.orders._copysets = node.copysets
         node.host.machines.clear()
         await node.copysets.load(node.host)
         assert node.copysets.by_group == {}
@@ -307,7 +307,7 @@ async def test_interrupted_replica_creation_is_not_reported_as_damage(node: Hear
             (node.disk.path(GROUP) / name).touch()
         node.disk.open()
         node.copysets = node.disk.copysets
-        node.heartbeat._copysets = node.heartbeat._orders._copysets = node.copysets
+        node.heartbeat._copysets = node.heartbeat.orders._copysets = node.copysets
         await node.copysets.load(node.host)
         assert not node.copysets.damaged
     await node.beat(order(Order.CREATE, members=[1, 2, 3], epoch=1))
