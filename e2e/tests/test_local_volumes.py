@@ -239,7 +239,7 @@ class TestCloudNativePg:
         orders.await_everywhere(before, during)
         assert orders.await_instances() == nodes
 
-    def test_lost_disk_blocks_no_drain_and_is_replaced_once_it_is_abandoned(
+    def test_lost_disk_blocks_no_drain_and_is_replaced_once_it_is_declared_lost(
         self, box: KubeCluster, installation: Installation, local_pool: LocalPool, orders: Orders, guides: Guides
     ) -> None:
         nodes = orders.await_instances()
@@ -255,8 +255,9 @@ class TestCloudNativePg:
 
         def has_recovered() -> bool:
             status = local_pool.query("status")
-            has_pool = any(each["name"] == pool for each in status["pools"])
-            return has_pool and status["health"] == "healthy" and installation.healthy()
+            has_copysets = any(each["name"] == pool and each["copysets_healthy"] for each in status["pools"])
+            reasons = [(each["code"], f"default/{lost}" in each["message"]) for each in status["reasons"]]
+            return has_copysets and reasons == [("data_lost", True)]
 
         destroy_disk(box, local_pool, nodes[lost])
         try:
@@ -268,17 +269,18 @@ class TestCloudNativePg:
             box.wait("the drained node has caught up", is_only_problem, HEALTHY_TIMEOUT, 3, extend=True)
         # Without this, the volume could never be unmounted.
         finally:
-            adapted = {"kubectl curve ": CURVE, "local@node-1": f"{pool} --yes"}
-            abandoned = time.monotonic()
+            adapted = {"kubectl curve ": CURVE, "rescue node-1": f"rescue {nodes[lost]} --yes"}
+            declared = time.monotonic()
             guides.follow("pools", "Recover from a lost local disk", adapted)
-        box.wait("Curve healthy with a new pool", has_recovered, HEALTHY_TIMEOUT, 3)
-        seconds = time.monotonic() - abandoned
-        print(f"Curve was healthy {seconds:.0f} s after the pool was abandoned")
+        box.wait("the pool has new copysets", has_recovered, HEALTHY_TIMEOUT, 3)
+        seconds = time.monotonic() - declared
+        print(f"The pool had new copysets {seconds:.0f} s after its disk was declared lost")
 
         volume = box.get("pvc", lost)["spec"]["volumeName"]
         work.delete(f"pvc/{lost}", "--wait=false")
         work.delete(f"pod/{lost}", "--grace-period=1")
         box.wait("lost volume deleted", lambda: not box.kubectl("get", "pv", volume, "--ignore-not-found"), 180, 2)
+        box.wait("Curve healthy", installation.healthy, HEALTHY_TIMEOUT, 3)
         orders.await_everywhere(before, during)
         assert set(orders.await_instances().values()) == set(nodes.values())
         assert seconds <= 120

@@ -136,6 +136,15 @@ class NotRestored(FailedPrecondition):
     code = "not_restored"
 
 
+class DataLost(FailedPrecondition):
+    """The data was only on disks that an administrator has declared lost.
+
+    Unlike Corruption, nothing works around it: a backup or a replication fails instead of copying zeros.
+    """
+
+    code = "data_lost"
+
+
 class Unauthenticated(CurveError):
     """The caller's certificate or token is missing, invalid or expired."""
 

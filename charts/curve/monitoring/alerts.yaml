@@ -107,6 +107,14 @@ groups:
     annotations:
       summary: Rescued data may lack its last writes.
       runbook_url: docs/troubleshooting/runbooks.md#curvedatarescued
+  - alert: CurveDataLost
+    expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"data_lost|files_lost"})
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: Data has been lost with its disks.
+      runbook_url: docs/troubleshooting/runbooks.md#curvedatalost
   - alert: CurveVolumesDamaged
     expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})
     for: 0s

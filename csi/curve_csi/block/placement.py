@@ -45,7 +45,7 @@ def usable_pools(pools: Pools, name: str, node: str) -> list[mds.Pool]:
             todo="List the existing pools with `curve pool list`",
         )
     # A disk that is down counts as capacity for some minutes, but a volume without another replica would hang.
-    return [each for each in found if each.copysets_healthy == each.copysets]
+    return [each for each in found if 0 < each.copysets_healthy == each.copysets]
 
 
 def selected_node(requirement: csi.TopologyRequirement, driver: str) -> str:

@@ -24,7 +24,7 @@ from curve_csi.spec import capacity, validation
 from curve_csi.spec.health import ClusterHealth, Condition, volume_health
 from curve_csi.spec.labels import claim_labels
 from curve_csi.spec.validation import require
-from curve_storage.errors import InvalidArgument, NotFound, Unimplemented
+from curve_storage.errors import DataLost, InvalidArgument, NotFound, Unimplemented
 
 
 class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
@@ -65,7 +65,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
-        with self._locks.hold(require(request.volume_id, "volume_id"), "DeleteVolume"):
+        # A volume whose metadata is lost has nothing left to move to the trash.
+        with self._locks.hold(require(request.volume_id, "volume_id"), "DeleteVolume"), suppress(DataLost):
             if self._persistent_volumes:
                 await self._record_claim(request.volume_id, self._persistent_volumes)
             await self._backend.delete(request.volume_id)

@@ -25,7 +25,7 @@ from curve_kube.objects import pods as kubernetes
 from curve_kube.objects.meta import find_condition
 from curve_kube.objects.storage import PersistentVolume
 from curve_storage.errors import CurveError
-from curve_storage.model.pool_names import is_local_pool
+from curve_storage.model.pool_names import is_local_pool, split_pool_name
 from curve_storage.untrusted import shell_word
 
 UNREACHABLE = "node.kubernetes.io/unreachable"
@@ -136,9 +136,10 @@ def summarize_pod(
 
 def _find_stay_reason(pod: kubernetes.Pod, owner: str, foreign: Sequence[str], pools: Iterable[str]) -> str:
     if local_pool := min(filter(is_local_pool, pools), default=""):
+        _, node = split_pool_name(local_pool)
         return (
             "the only copy of its local volume is on that node, so the pod waits for it. If the node will not return, "
-            f"run `curve pool abandon {shell_word(local_pool)}`, and delete the Node and the pod's local PVCs"
+            f"run `curve rescue {shell_word(node)}`, and delete the Node and the pod's local PVCs"
         )
     if foreign:
         return f"the pod's volume {foreign[0]} is not a Curve volume, and cannot be fenced"

@@ -14,7 +14,7 @@ from curve_csi.server.locks import OperationLocks
 from curve_csi.snapshots import handles, parameters
 from curve_csi.snapshots.backups import Backups
 from curve_csi.spec import other_driver, validation
-from curve_storage.errors import NotFound
+from curve_storage.errors import DataLost, NotFound
 
 _TOKEN_PREFIX = "snapshot/"
 
@@ -66,7 +66,8 @@ class SnapshotCalls:
 
     async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: Any) -> csi.DeleteSnapshotResponse:
         """Delete a snapshot unless it is already gone. Raises InvalidArgument if the driver must not delete it."""
-        with suppress(NotFound):
+        # A snapshot of a shared volume is gone too if the metadata of its file system is lost.
+        with suppress(NotFound, DataLost):
             if handles.is_backup(request.snapshot_id):
                 await self._backups.delete(await self._backups.get(request.snapshot_id))
             else:

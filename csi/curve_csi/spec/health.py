@@ -23,6 +23,8 @@ class Condition(NamedTuple):
 
 
 HEALTHY = Condition(False, "The volume is healthy")
+_BLOCKING_CODES = ("local_volumes_unavailable", "data_lost", "files_lost")
+"""The reasons that make the affected volumes inaccessible, although the cluster is available."""
 
 
 class ClusterHealth:
@@ -41,20 +43,21 @@ class ClusterHealth:
         own_pool = volume.pool if is_local_pool(volume.pool) else ""
         relevant = []
         for reason, local_pool, volumes in self._reasons:
-            is_affected = volume.id in volumes if volumes else local_pool == own_pool
+            is_affected = volume.id in volumes if volumes else local_pool == own_pool and reason.code != "files_lost"
             # With these codes, the MDS cannot tell the state of any volume, so they concern local volumes too.
             if is_affected or reason.code in NOT_EVALUATED:
                 relevant.append(reason)
         return _summarize(relevant)
 
     def condition_of_filesystems(self) -> Condition:
-        return _summarize([reason for reason, local_pool, _ in self._reasons if not local_pool])
+        # `data_lost` concerns only block volumes, and `files_lost` only file systems.
+        return _summarize([each for each, pool, _ in self._reasons if not pool and each.code != "data_lost"])
 
 
 def _summarize(reasons: list[mds.Reason]) -> Condition:
     if not reasons:
         return HEALTHY
-    blocks_io = any(each.critical or each.code == "local_volumes_unavailable" for each in reasons)
+    blocks_io = any(each.critical or each.code in _BLOCKING_CODES for each in reasons)
     return Condition(True, "; ".join(each.message for each in reasons), csi.INACCESSIBLE if blocks_io else csi.DEGRADED)
 
 

@@ -3,9 +3,9 @@
 A local pool has one replica on one node. Its loss concerns only its own volumes, so nothing else waits for it. But each
 restart of its chunkserver pauses those volumes, so these restarts come last. `planning.scale_in` removes local disks.
 
-A slot is one disk with its chunkserver, and a copyset is a Raft group on it. An administrator can *abandon* a pool
-whose disk is lost. The MDS then *retires* the disk's ID and never accepts it again, so that chunkserver keeps failing
-until its disk is replaced or emptied.
+A slot is one disk with its chunkserver, and a copyset is a Raft group on it. An administrator can declare a disk
+lost with `curve rescue`. The MDS then *retires* the disk's ID and never accepts it again, so that chunkserver keeps
+failing until its disk is replaced or emptied.
 """
 
 from __future__ import annotations
@@ -87,12 +87,12 @@ def _plan_budget(context: PlanContext, plan: Plan) -> None:
         plan_objects(plan, [budget], observed.objects)
 
 
-def _plan_retries(context: PlanContext, plan: Plan, abandoned: Sequence[Slot]) -> None:
-    """Recreate the crashing pods of abandoned disks. The kubelet would take up to five minutes to try a new disk."""
-    for pod in (pod for slot in abandoned for pod in context.observed.pods_of(slot.name)):
+def _plan_retries(context: PlanContext, plan: Plan, retired: Sequence[Slot]) -> None:
+    """Recreate the crashing pods of retired disks. The kubelet would take up to five minutes to try a new disk."""
+    for pod in (pod for slot in retired for pod in context.observed.pods_of(slot.name)):
         containers = (*pod.status.init_container_statuses, *pod.status.container_statuses)
         if not pod.is_deleting and any(map(_is_restarting_slowly, containers)):
-            why = "its abandoned disk may have been replaced"
+            why = "its retired disk may have been replaced"
             plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
 
 
@@ -144,14 +144,12 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
         return "the disk is retired. Replace or empty it, or remove it from spec"
     if not is_running(context, slot.name):
         return next(filter(None, map(pod_failure, observed.pods_of(slot.name))), "the chunkserver is not ready")
-    if pool is None:
+    # A pool that has lost all its copysets gets new ones on the new disk.
+    if pool is None or not pool.copysets:
         return f"pool {name} is being created"
     if pool.copysets_healthy == pool.copysets:
         return ""
     # The chunkserver has registered with a new ID, so its disk was exchanged for an empty one.
     if identity.replaces:
-        return (
-            "the data is on the previous disk. Put that back, or give up its volumes: curve pool abandon "
-            f"{shell_word(name)}"
-        )
+        return f"the data is on the previous disk. Put that back, or give it up: curve rescue {shell_word(slot.node)}"
     return f"{pool.copysets_healthy} of {pool.copysets} copysets of pool {name} are healthy"

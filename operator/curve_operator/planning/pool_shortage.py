@@ -63,10 +63,10 @@ def find_shortage(
 
 def find_local_obstacle(pool: PoolView, disks: Iterable[ChunkserverView], *, is_desired: bool) -> str:
     """Return why the data of a local pool cannot move to another disk at all, or ""."""
-    if any(disk.pool == pool.name and disk.copysets and disk.is_unavailable for disk in disks):
+    if down := [disk.id for disk in disks if disk.pool == pool.name and disk.copysets and disk.is_unavailable]:
         return (
-            f"a disk of the local pool {pool.name} is down: bring it back, or give up the pool's {pool.volumes} "
-            f"volume(s) with `curve pool abandon {shell_word(pool.name)}`"
+            f"a disk of the local pool {pool.name} is down: bring it back, or give up its data with "
+            f"`curve rescue {shell_word(down[0])}`"
         )
     if not is_desired:
         return (

@@ -115,7 +115,7 @@ class _ScaleInPlanner:
         # Drain the old ID only once it has stopped serving.
         if view is None or view.serving:
             return
-        # Nothing can rebuild the replicas of a local disk. It must come back, or its pool must be abandoned.
+        # Nothing can rebuild the replicas of a local disk. It must come back, or be declared lost.
         if is_local_pool(view.pool) and view.copysets:
             return
         # The drain is recorded on the StatefulSet, which must therefore exist.

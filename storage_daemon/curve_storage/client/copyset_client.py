@@ -31,6 +31,7 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import (
     Corruption,
     CurveError,
+    DataLost,
     DeadlineExceeded,
     Fenced,
     NoSpace,
@@ -138,6 +139,7 @@ class CopysetClient:
 
     Attributes:
         fatal_error: The error with which all requests fail, once the client is fenced or closed.
+        is_loss_fatal: Whether a request to a lost copyset fences the session, instead of only failing with DataLost.
         on_fenced: Called once when the session is fenced.
         on_watchdog: Called after each watchdog pass over the requests in flight.
     """
@@ -170,6 +172,7 @@ class CopysetClient:
         self._keys = 0
         self._watchdog: asyncio.Task[None] | None = None
         self.fatal_error: CurveError | None = None
+        self.is_loss_fatal = False
         self.retries = 0
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
         self.on_watchdog: Callable[[], None] = lambda: None
@@ -347,6 +350,8 @@ class CopysetClient:
                 if self.fatal_error is not None:
                     raise self.fatal_error
                 if not self.choose_target(pending):
+                    if pending.route.is_lost:
+                        raise self._report_loss(pending.route)
                     await self._find_leader(pending, Unavailable("the MDS has not reported the members of the copyset"))
                     continue
                 generation = session.generation
@@ -367,6 +372,13 @@ class CopysetClient:
                 await self._handle_failure(pending, generation, last_error)
         finally:
             self._untrack(pending)
+
+    def _report_loss(self, route: Route) -> CurveError:
+        """Return the error for a request to a copyset that had no surviving replica."""
+        what = f"the data is lost: all replicas of {route} were on lost disks"
+        if self.is_loss_fatal:
+            self.fail_all(Fenced(what, where=self._session.where, todo="See `curve status`"))
+        return self.fatal_error or DataLost(what, where=self._session.where, todo="See `curve status`")
 
     def _attempt_timeout(self, pending: PendingRequest) -> float:
         timeout = ATTEMPT_TIMEOUT
@@ -460,6 +472,8 @@ class CopysetClient:
     async def _find_leader(self, pending: PendingRequest, error: CurveError) -> None:
         """Search for the leader. Return at once if another usable one is found, and otherwise after a backoff."""
         await asyncio.wait({self._router.search(pending.route, self._pool)})
+        if pending.route.is_lost:
+            return
         leader = pending.route.leader
         is_another_leader = leader != 0 and leader != pending.member_id
         if is_another_leader and not self._health.is_avoided(pending.route.members.get(leader, "")):

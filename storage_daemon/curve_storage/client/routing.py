@@ -50,10 +50,10 @@ class Route:
     """The cached state of one copyset.
 
     `members` maps member IDs to host:port addresses. `leader` is 0 if the leader is unknown. `near` has the distances
-    of the members that are not REMOTE.
+    of the members that are not REMOTE. A copyset that `is_lost` had no surviving replica, and has no members any more.
     """
 
-    __slots__ = ("_round_robin", "group", "leader", "members", "near", "refreshed_at", "search", "term")
+    __slots__ = ("_round_robin", "group", "is_lost", "leader", "members", "near", "refreshed_at", "search", "term")
 
     def __init__(self, group: int) -> None:
         self.group = group
@@ -61,6 +61,7 @@ class Route:
         self.near: dict[int, int] = {}
         self.leader = 0
         self.term = 0
+        self.is_lost = False
         self.refreshed_at = float("-inf")
         self.search: asyncio.Task[None] | None = None
         self._round_robin = 0
@@ -151,6 +152,15 @@ class Router:
             pool_id=pool_id, copyset_ids=[copyset_id], node=self._node, zone=self._zone
         )
         reply = await self._mds.topology.GetCopysets(request, timeout=REFRESH_TIMEOUT)
+        if reply.lost_ids:
+            route.is_lost = True
+            route.members = {}
+            route.near = {}
+            route.leader = 0
+            self._notify(route)
+        # The loss is permanent, even if this reply is older or comes from a backup of the metadata.
+        if route.is_lost:
+            return
         for copyset in reply.copysets:
             members = {m.chunkserver_id: m.address for m in copyset.members if m.address}
             if not members:

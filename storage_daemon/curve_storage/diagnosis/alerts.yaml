@@ -97,7 +97,7 @@ CurveVolumeStalled:
     Look for `CurveDataUnavailable` and `CurvePoolFull`. If the cluster is healthy, check the node's network and the log
     of its volume host. See [I/O waits](volumes.md#io-waits).
 
-# The volumes of an abandoned pool fail until their pods are deleted, which is expected for a while.
+# The volumes of a lost local disk fail until their pods are deleted, which is expected for a while.
 CurveVolumeIOErrors:
   expr: |-
     sum by (curve_cluster, namespace, persistentvolumeclaim, path, node) (
@@ -166,6 +166,17 @@ CurveDataRescued:
   diagnosis: >-
     `curve doctor` names the PVCs. See
     [Rescue from a minority](../concepts/consistency-and-durability.md#rescue-from-a-minority).
+
+CurveDataLost:
+  expr: max by (curve_cluster) (curve_cluster_health_reason{reason=~"data_lost|files_lost"})
+  for: 0s
+  severity: critical
+  summary: Data has been lost with its disks.
+  meaning: Disks were declared lost, and some data had no replica on any other disk.
+  impact: Reads and writes of that data fail. So do new snapshots and backups of the affected PVCs.
+  diagnosis: >-
+    `curve rescue` lists the PVCs and the amounts. See
+    [Data without a replica](../how-to/nodes-and-disks.md#data-without-a-replica).
 
 CurveVolumesDamaged:
   expr: max by (curve_cluster) (curve_cluster_health_reason{reason="volumes_damaged"})

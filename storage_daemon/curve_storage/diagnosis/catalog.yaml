@@ -223,7 +223,7 @@ local_volumes_unavailable:
   detail: Other volumes are not affected.
   remedy: >-
     Bring the node or disk back, or free up space on it. If it is permanently lost,
-    [give up its volumes](../how-to/pools.md#recover-from-a-lost-local-disk) with `curve pool abandon`.
+    [give up its data](../how-to/pools.md#recover-from-a-lost-local-disk) with `curve rescue`.
   runbook: CurveLocalVolumesUnavailable
 data_rescued:
   effect: degraded
@@ -233,6 +233,26 @@ data_rescued:
     Let the applications check their data, and run `curve fs fsck` on each file system, or restore a backup. Then run
     `curve rescue --accept`.
   runbook: CurveDataRescued
+data_lost:
+  severity: critical
+  effect: degraded
+  link: replicas
+  summary: Volumes have lost data that had no replica outside the lost disks, and reads and writes of it fail.
+  explains: [volume_broken, attach_failed, mount_failed, backup_failed, backup_stale]
+  remedy: >-
+    Restore each from a backup, or delete it with its snapshots. To keep what is left, replace the lost parts with zeros:
+    `curve rescue --accept-loss VOLUME`.
+  runbook: CurveDataLost
+files_lost:
+  severity: critical
+  effect: degraded
+  link: replicas
+  summary: A shared file system has lost files or metadata that had no replica outside the lost disks.
+  explains: [mount_failed, maintenance_failing, backup_failed, backup_stale]
+  remedy: >-
+    Delete the file system, and restore its PVCs from backups. If only an object store is affected, you can keep the
+    other files with `curve rescue --accept-loss VOLUME` and `curve fs rebuild-store VOLUME`.
+  runbook: CurveDataLost
 volumes_damaged:
   effect: degraded
   link: replicas
@@ -532,7 +552,7 @@ backup_lacks_blocks:
   remedy: Overwrite or delete that data in the volume, or restore its last intact backup. The next backup is then intact.
   runbook: how-to/manage-backups.md#bad-blocks-in-a-volume
 volume_lacks_blocks:
-  summary: A volume has zeros in place of blocks that could not be read from the volume of which it is a copy.
+  summary: A volume has zeros in place of blocks that were lost, either with its disks or in the source of its data.
   remedy: Check or repair the data in those bytes, and then run `curve volume label PATH snapshotclone.lost=`.
   runbook: how-to/manage-backups.md#bad-blocks-in-a-volume
 backup_damaged:

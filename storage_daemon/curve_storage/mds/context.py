@@ -95,7 +95,7 @@ class MdsContext:
         deleted = {*tables.deleted_pools, *(pool.id for pool in tables.pools.values() if pool.deleting)}
         return sorted(
             key
-            for key in holders.keys() - tables.copysets.keys()
+            for key in holders.keys() - tables.copysets.keys() - tables.lost_copysets.keys()
             if key[0] not in deleted and any(tables.chunkservers[each].admin != RETIRED for each in holders[key])
         )
 
@@ -132,12 +132,12 @@ class MdsContext:
         """Return whether a copyset is in a local pool, and its disk or replica is lost, at least for now."""
         return bool(local_disks.describe_loss(self.tables, self.monitor, key, self.clock.monotonic()))
 
-    def suggest_abandoning(self) -> str:
-        """Return advice to run `curve pool abandon` if a local pool has lost a disk, and otherwise "".
+    def suggest_rescue(self) -> str:
+        """Return advice to run `curve rescue` if a local pool has lost a disk, and otherwise "".
 
         It is appended to messages about operations that wait for all disks.
         """
-        return local_disks.suggest_abandoning(self.tables, self.monitor, self.clock.monotonic())
+        return local_disks.suggest_rescue(self.tables, self.monitor, self.clock.monotonic())
 
     def members_of_pool(self, pool: PoolRecord) -> list[int]:
         """Return the IDs of all processes of the disks that hold copysets of the pool.

@@ -22,6 +22,7 @@ from curve_storage.clock import Clock
 from curve_storage.errors import (
     Corruption,
     CurveError,
+    DataLost,
     DeadlineExceeded,
     DiskFailed,
     Internal,
@@ -68,12 +69,14 @@ class CopysetLocation:
         leader: The presumed leader, or 0 if it is unknown.
         is_local: It belongs to a local pool.
         is_lost: It is local and its replica is known to be out of service, so requests fail without waiting.
+        is_given_up: It had no surviving replica, and will never answer again. See `topology.lost_copysets`.
     """
 
     members: dict[int, str]
     leader: int
     is_local: bool = False
     is_lost: bool = False
+    is_given_up: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +97,9 @@ class CopysetCaller:
     """Sends requests to copyset leaders, following redirects and retrying until a deadline.
 
     `locate` returns the current members of a copyset. It is called again for every attempt.
+
+    A copyset that has been given up has nothing left to fence, change or delete, so the methods leave it out. Only
+    `request` and `call` raise DataLost for it.
     """
 
     def __init__(self, transport: Transport, locate: Callable[[CopysetKey], CopysetLocation], clock: Clock) -> None:
@@ -153,15 +159,20 @@ class CopysetCaller:
     async def _fence_one(self, volume: int, epoch: int, key: CopysetKey, deadline: float) -> float:
         """Fence one copyset, and return the seconds for which the previous writer may still have a read lease on it."""
         meta = msgspec.msgpack.encode({"group": group_id(*key), "volume": volume, "epoch": epoch})
-        async with self._slot(key):
-            reply = await self.call(key, MessageType.FENCE, meta, deadline)
+        reply = await self._call_unless_given_up(key, MessageType.FENCE, meta, deadline)
         return msgspec.msgpack.decode(reply, type=FenceReply).lease_seconds if reply else 0.0
 
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
         """Delete these chunks of a removed volume from a copyset."""
         meta = msgspec.msgpack.encode({"group": group_id(*copyset), "volume": volume, "chunks": chunks})
-        async with self._slot(copyset):
-            await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
+        await self._call_unless_given_up(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
+
+    async def _call_unless_given_up(self, key: CopysetKey, type: int, meta: bytes, deadline: float) -> bytes | None:
+        async with self._slot(key):
+            try:
+                return await self.call(key, type, meta, deadline)
+            except DataLost:
+                return None
 
     async def request(self, key: CopysetKey, type: int, meta: bytes, timeout: float, *, work: float = 0.0) -> bytes:
         """Send a request to the copyset's leader, subject to the concurrency limit, and return the reply's payload.
@@ -177,11 +188,10 @@ class CopysetCaller:
         """Send a request to each copyset, and return the payloads. An error is raised only when all have ended."""
         deadline = self._clock.monotonic() + timeout
 
-        async def send(key: CopysetKey) -> bytes:
-            async with self._slot(key):
-                return await self.call(key, type, msgspec.msgpack.encode(requests[key]), deadline)
+        async def send(key: CopysetKey) -> bytes | None:
+            return await self._call_unless_given_up(key, type, msgspec.msgpack.encode(requests[key]), deadline)
 
-        return await gather_all([send(key) for key in requests])
+        return [reply for reply in await gather_all([send(key) for key in requests]) if reply is not None]
 
     async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float, work: float = 0.0) -> bytes:
         """Send a request to the copyset's leader, following NotLeader redirects and skipping unresponsive members.
@@ -199,6 +209,8 @@ class CopysetCaller:
         hint = 0
         while True:
             target = self._locate(key)
+            if target.is_given_up:
+                raise DataLost("all replicas were on lost disks", where=f"copyset {key[0]}/{key[1]}")
             if target.is_lost:
                 raise Unavailable(
                     "the local disk with the only replica is out of service",

@@ -97,9 +97,9 @@ class FeatureLevelManager:
         pending = self.pending_level()
         if pending is None:
             return ""
-        # A lost local disk cannot be upgraded. If there is one, `suggest_abandoning` tells how to give up its pool.
+        # A lost local disk cannot be upgraded. If there is one, `suggest_rescue` tells how to give it up.
         if pending.behind:
-            return f"{join_truncated(pending.behind)} must be upgraded first{self._context.suggest_abandoning()}"
+            return f"{join_truncated(pending.behind)} must be upgraded first{self._context.suggest_rescue()}"
         now = "To raise it now: curve feature-level raise"
         if self.is_disabled:
             return f"the automatic increase is disabled; to enable it: curve scheduler enable {NAME}. {now}"
@@ -142,7 +142,7 @@ class FeatureLevelManager:
             raise FailedPrecondition(
                 f"feature level {pending.next} is not supported by {join_truncated(pending.behind)}",
                 todo="Upgrade them first. If a chunkserver is permanently gone: curve chunkserver drain ID"
-                + self._context.suggest_abandoning(),
+                + self._context.suggest_rescue(),
             )
         await self._raise(pending.next)
 

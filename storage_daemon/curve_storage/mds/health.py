@@ -27,6 +27,7 @@ from curve_storage.mds.health_checks.disks import (
     find_rebuild_obstacles,
 )
 from curve_storage.mds.health_checks.local_pools import check_local_disks, check_local_pools
+from curve_storage.mds.health_checks.lost_data import check_lost_data
 from curve_storage.mds.health_checks.reason import (
     HealthReason,
     join_truncated,
@@ -130,6 +131,7 @@ class ClusterHealth:
             *check_copysets(context, survey),
             *check_local_pools(context, survey, reserve),
             *check_local_disks(context, in_use, now),
+            *check_lost_data(context),
             *check_corrupt_blocks(context, in_use),
             *_check_rescued_data(context),
             *_check_space(context, reserve),
@@ -228,7 +230,7 @@ def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
             yield HealthReason(
                 "pool_incomplete",
                 f"the deletion of pool {pool.name} is not finished. To resume it, run: "
-                f"curve pool {'abandon' if pool.abandoned else 'delete'} {shell_word(pool.name)}",
+                f"curve pool delete {shell_word(pool.name)}",
                 pool_id=pool.id,
             )
         elif not pool.complete:

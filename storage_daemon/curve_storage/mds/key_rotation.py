@@ -119,7 +119,7 @@ class KeyRotation:
         unfinished: set[int] = set()
         async for entry in cooperatively(entries, per_step=5):
             # These are all copysets with a segment of the volume or of one of its snapshots.
-            copysets = tables.copysets_with_layers(entry.id)
+            copysets = [key for key in tables.copysets_with_layers(entry.id) if key not in tables.lost_copysets]
             record = key_records.encode(entry)
             # Send nothing for a volume while one of its copysets is down. It could not finish, so every run would
             # repeat the requests to the others.

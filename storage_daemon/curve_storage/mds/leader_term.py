@@ -61,7 +61,6 @@ from curve_storage.mds.topology.admin_state import AdminStates
 from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.mds.topology.metadata_stamp import STAMP_INTERVAL
 from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
-from curve_storage.mds.topology.pool_abandonment import PoolAbandonment
 from curve_storage.mds.topology.pool_creation import PoolCreation
 from curve_storage.mds.topology.pool_deletion import PoolDeletion
 from curve_storage.mds.topology.pool_growth import PoolGrowth
@@ -75,6 +74,7 @@ from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.gc import VolumeGarbageCollector
 from curve_storage.mds.volumes.instant_restores import InstantRestores
+from curve_storage.mds.volumes.loss_acceptance import LossAcceptance
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.opening import VolumeOpener
@@ -164,6 +164,7 @@ class LeaderTerm:
             cuts,
             self.facts,
         )
+        self.loss_acceptance = LossAcceptance(self.context, self.segments, self.allocations)
         self.instant_restores = InstantRestores(self.context, self.segments)
         # A *flush* asks the node that writes to a volume to write back its cache.
         self.flushes = Flushes(self.context.rng)
@@ -188,7 +189,6 @@ class LeaderTerm:
         self.pool_creation = PoolCreation(self.context)
         self.pool_growth = PoolGrowth(self.context, self.pools)
         self.pool_deletion = PoolDeletion(self.context, self.pools, self.space)
-        self.pool_abandonment = PoolAbandonment(self.context, self.namespace, self.space)
         self.scheduler_loop = SchedulerLoop(self.context)
         self.filesystems = FilesystemRegistry(self.context, self.pools)
         self.rescue = RescueProcedure(
@@ -219,7 +219,6 @@ class LeaderTerm:
             self.version_guard,
             self.namespace,
             self.allocations,
-            self.pool_abandonment.lock,
             wait_for_leadership,
         )
         self.surveyor = CopysetSurveyor(self.context, lambda: bool(self.restore.status), self.pool_growth.is_starting)
@@ -436,7 +435,7 @@ class LeaderTerm:
     def _locate(self, key: CopysetKey) -> CopysetLocation:
         record = self.context.tables.copysets.get(key)
         if record is None:
-            return CopysetLocation({}, 0)
+            return CopysetLocation({}, 0, is_given_up=key in self.context.tables.lost_copysets)
         report = self.context.monitor.leaders.get(key)
         members = {member: self.context.tables.address_of(member) for member in record.members}
         is_local = (pool := self.context.tables.pools.get(record.pool)) is not None and pool.is_local

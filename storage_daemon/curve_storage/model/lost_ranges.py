@@ -10,6 +10,8 @@ from msgspec import Meta
 
 LOST_LABEL = "snapshotclone.lost"
 """The label of a volume that has zeros in place of data that its source had lost. Its value is a `LostText`."""
+REPLICATION_LABEL = "snapshotclone.replication"
+"""The label of a volume that is replicated between sites. Its lost data is never replaced with zeros."""
 MAX_RANGES = 16
 LostText = Annotated[str, Meta(pattern=r"^([0-9]{1,19}-[0-9]{1,19}(,[0-9]{1,19}-[0-9]{1,19}){0,15})?\Z")]
 """The stored form of `LostRanges`, with the first and the last byte of each range, such as "0-4095,8192-12287"."""

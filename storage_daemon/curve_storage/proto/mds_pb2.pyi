@@ -372,6 +372,7 @@ class Volume(_message.Message):
     ENCRYPTED_FIELD_NUMBER: _builtins.int
     MASTER_KEY_FIELD_NUMBER: _builtins.int
     IS_KEY_MISSING_FIELD_NUMBER: _builtins.int
+    HAS_LOST_DATA_FIELD_NUMBER: _builtins.int
     PROPERTIES_FIELD_NUMBER: _builtins.int
     RESCUED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
@@ -407,6 +408,8 @@ class Volume(_message.Message):
     """The name of the key in the keyring that is needed to open an encrypted volume."""
     is_key_missing: _builtins.bool
     """The keyring lacks `master_key`, so the volume cannot be opened."""
+    has_lost_data: _builtins.bool
+    """Some of its data, or of its snapshots, was only on lost disks."""
     rescued_ms: _builtins.int
     """When a rescue may have taken writes from it. 0 once an administrator has accepted that."""
     @_builtins.property
@@ -474,12 +477,13 @@ class Volume(_message.Message):
         encrypted: _builtins.bool = ...,
         master_key: _builtins.str = ...,
         is_key_missing: _builtins.bool = ...,
+        has_lost_data: _builtins.bool = ...,
         properties: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         rescued_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "origin", b"origin", "restore", b"restore", "space", b"space", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "holder", b"holder", "id", b"id", "is_key_missing", b"is_key_missing", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "rescued_ms", b"rescued_ms", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "encrypted", b"encrypted", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "has_lost_data", b"has_lost_data", "holder", b"holder", "id", b"id", "is_key_missing", b"is_key_missing", "labels", b"labels", "master_key", b"master_key", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "pool", b"pool", "properties", b"properties", "read_only_attach", b"read_only_attach", "rescued_ms", b"rescued_ms", "restore", b"restore", "segment_size", b"segment_size", "shared", b"shared", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "space", b"space", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1891,65 +1895,6 @@ class DeletePoolRequest(_message.Message):
 Global___DeletePoolRequest: _TypeAlias = DeletePoolRequest  # noqa: Y015
 
 @_typing.final
-class AbandonPoolRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    DRY_RUN_FIELD_NUMBER: _builtins.int
-    POOL_ID_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    dry_run: _builtins.bool
-    """Only check that the pool can be abandoned, and list what would be lost."""
-    pool_id: _builtins.int
-    """From a dry run. If set, a retry cannot affect a later pool of the same name."""
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        dry_run: _builtins.bool = ...,
-        pool_id: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "name", b"name", "pool_id", b"pool_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AbandonPoolRequest: _TypeAlias = AbandonPoolRequest  # noqa: Y015
-
-@_typing.final
-class AbandonPoolReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    POOL_ID_FIELD_NUMBER: _builtins.int
-    VOLUMES_FIELD_NUMBER: _builtins.int
-    SNAPSHOTS_FIELD_NUMBER: _builtins.int
-    CAUSE_FIELD_NUMBER: _builtins.int
-    pool_id: _builtins.int
-    snapshots: _builtins.int
-    cause: _builtins.str
-    """What has happened to its disks."""
-    @_builtins.property
-    def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]:
-        """Including those in the trash."""
-
-    def __init__(
-        self,
-        *,
-        pool_id: _builtins.int = ...,
-        volumes: _abc.Iterable[Global___Volume] | None = ...,
-        snapshots: _builtins.int = ...,
-        cause: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "pool_id", b"pool_id", "snapshots", b"snapshots", "volumes", b"volumes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AbandonPoolReply: _TypeAlias = AbandonPoolReply  # noqa: Y015
-
-@_typing.final
 class RescueRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2033,6 +1978,8 @@ class RescuedData(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     WITHOUT_SURVIVOR_FIELD_NUMBER: _builtins.int
     HOLDS_OBJECTS_FIELD_NUMBER: _builtins.int
+    LOST_BYTES_FIELD_NUMBER: _builtins.int
+    LOST_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     """The path of a volume, or the name of a file system."""
@@ -2044,6 +1991,12 @@ class RescuedData(_message.Message):
     without_survivor: _builtins.int
     holds_objects: _builtins.bool
     """An object server keeps the contents of shared files in the volume."""
+    lost_bytes: _builtins.int
+    """The most bytes of a volume that have no replica left."""
+    @_builtins.property
+    def lost_snapshots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its snapshots that lack data for the same reason."""
+
     def __init__(
         self,
         *,
@@ -2054,10 +2007,12 @@ class RescuedData(_message.Message):
         waiting: _builtins.int = ...,
         without_survivor: _builtins.int = ...,
         holds_objects: _builtins.bool = ...,
+        lost_bytes: _builtins.int = ...,
+        lost_snapshots: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "holds_objects", b"holds_objects", "id", b"id", "name", b"name", "waiting", b"waiting", "with_survivor", b"with_survivor", "without_survivor", b"without_survivor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "holds_objects", b"holds_objects", "id", b"id", "lost_bytes", b"lost_bytes", "lost_snapshots", b"lost_snapshots", "name", b"name", "waiting", b"waiting", "with_survivor", b"with_survivor", "without_survivor", b"without_survivor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2523,16 +2478,22 @@ class GetCopysetsReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COPYSETS_FIELD_NUMBER: _builtins.int
+    LOST_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def copysets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copyset]: ...
+    @_builtins.property
+    def lost_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of the requested copysets that had no surviving replica."""
+
     def __init__(
         self,
         *,
         copysets: _abc.Iterable[Global___Copyset] | None = ...,
+        lost_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copysets", b"copysets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copysets", b"copysets", "lost_ids", b"lost_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -852,11 +852,6 @@ class TopologyStub:
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                 _registered_method=True)
-        self.AbandonPool = channel.unary_unary(
-                '/curve.mds.v1.Topology/AbandonPool',
-                request_serializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.SerializeToString,
-                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.FromString,
-                _registered_method=True)
         self.Rescue = channel.unary_unary(
                 '/curve.mds.v1.Topology/Rescue',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.RescueRequest.SerializeToString,
@@ -866,6 +861,11 @@ class TopologyStub:
                 '/curve.mds.v1.Topology/AcceptRescue',
                 request_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_mds__pb2.AcceptRescueReply.FromString,
+                _registered_method=True)
+        self.AcceptLoss = channel.unary_unary(
+                '/curve.mds.v1.Topology/AcceptLoss',
+                request_serializer=curve__storage_dot_proto_dot_mds__pb2.VolumeRef.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                 _registered_method=True)
         self.ListPools = channel.unary_unary(
                 '/curve.mds.v1.Topology/ListPools',
@@ -925,13 +925,6 @@ class TopologyServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def AbandonPool(self, request, context):
-        """Deletes a local pool that has lost a disk, with all its volumes and snapshots.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Rescue(self, request, context):
         """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica.
         """
@@ -941,6 +934,13 @@ class TopologyServicer:
 
     def AcceptRescue(self, request, context):
         """Stops reporting the volumes and file systems that may have lost writes in a rescue.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptLoss(self, request, context):
+        """Replaces with zeros the data of a volume and its snapshots that was only on lost disks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1006,11 +1006,6 @@ def add_TopologyServicer_to_server(servicer, server):
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.DeletePoolRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             ),
-            'AbandonPool': grpc.unary_unary_rpc_method_handler(
-                    servicer.AbandonPool,
-                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.FromString,
-                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.SerializeToString,
-            ),
             'Rescue': grpc.unary_unary_rpc_method_handler(
                     servicer.Rescue,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.RescueRequest.FromString,
@@ -1020,6 +1015,11 @@ def add_TopologyServicer_to_server(servicer, server):
                     servicer.AcceptRescue,
                     request_deserializer=curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
                     response_serializer=curve__storage_dot_proto_dot_mds__pb2.AcceptRescueReply.SerializeToString,
+            ),
+            'AcceptLoss': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptLoss,
+                    request_deserializer=curve__storage_dot_proto_dot_mds__pb2.VolumeRef.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             ),
             'ListPools': grpc.unary_unary_rpc_method_handler(
                     servicer.ListPools,
@@ -1149,33 +1149,6 @@ class Topology:
             _registered_method=True)
 
     @staticmethod
-    def AbandonPool(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/curve.mds.v1.Topology/AbandonPool',
-            curve__storage_dot_proto_dot_mds__pb2.AbandonPoolRequest.SerializeToString,
-            curve__storage_dot_proto_dot_mds__pb2.AbandonPoolReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Rescue(request,
             target,
             options=(),
@@ -1219,6 +1192,33 @@ class Topology:
             '/curve.mds.v1.Topology/AcceptRescue',
             curve__storage_dot_proto_dot_mds__pb2.Empty.SerializeToString,
             curve__storage_dot_proto_dot_mds__pb2.AcceptRescueReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptLoss(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.mds.v1.Topology/AcceptLoss',
+            curve__storage_dot_proto_dot_mds__pb2.VolumeRef.SerializeToString,
+            curve__storage_dot_proto_dot_mds__pb2.Empty.FromString,
             options,
             channel_credentials,
             insecure,

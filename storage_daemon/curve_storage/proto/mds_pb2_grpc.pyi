@@ -212,12 +212,12 @@ class TopologyStub:
     RegisterChunkServer: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RegisterChunkServerRequest, _mds_pb2.RegisterChunkServerReply]
     CreatePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.CreatePoolRequest, _mds_pb2.PoolReply]
     DeletePool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]
-    AbandonPool: _grpc.UnaryUnaryMultiCallable[_mds_pb2.AbandonPoolRequest, _mds_pb2.AbandonPoolReply]
-    """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
     Rescue: _grpc.UnaryUnaryMultiCallable[_mds_pb2.RescueRequest, _mds_pb2.RescueReply]
     """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica."""
     AcceptRescue: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.AcceptRescueReply]
     """Stops reporting the volumes and file systems that may have lost writes in a rescue."""
+    AcceptLoss: _grpc.UnaryUnaryMultiCallable[_mds_pb2.VolumeRef, _mds_pb2.Empty]
+    """Replaces with zeros the data of a volume and its snapshots that was only on lost disks."""
     ListPools: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]
     ListServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]
     ListChunkServers: _grpc.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]
@@ -232,12 +232,12 @@ class TopologyAsyncStub(TopologyStub):
     RegisterChunkServer: _aio.UnaryUnaryMultiCallable[_mds_pb2.RegisterChunkServerRequest, _mds_pb2.RegisterChunkServerReply]  # type: ignore[assignment]
     CreatePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.CreatePoolRequest, _mds_pb2.PoolReply]  # type: ignore[assignment]
     DeletePool: _aio.UnaryUnaryMultiCallable[_mds_pb2.DeletePoolRequest, _mds_pb2.Empty]  # type: ignore[assignment]
-    AbandonPool: _aio.UnaryUnaryMultiCallable[_mds_pb2.AbandonPoolRequest, _mds_pb2.AbandonPoolReply]  # type: ignore[assignment]
-    """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
     Rescue: _aio.UnaryUnaryMultiCallable[_mds_pb2.RescueRequest, _mds_pb2.RescueReply]  # type: ignore[assignment]
     """Declares disks lost, which cannot be undone. Copysets without a quorum then continue from a surviving replica."""
     AcceptRescue: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.AcceptRescueReply]  # type: ignore[assignment]
     """Stops reporting the volumes and file systems that may have lost writes in a rescue."""
+    AcceptLoss: _aio.UnaryUnaryMultiCallable[_mds_pb2.VolumeRef, _mds_pb2.Empty]  # type: ignore[assignment]
+    """Replaces with zeros the data of a volume and its snapshots that was only on lost disks."""
     ListPools: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListPoolsReply]  # type: ignore[assignment]
     ListServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.Empty, _mds_pb2.ListServersReply]  # type: ignore[assignment]
     ListChunkServers: _aio.UnaryUnaryMultiCallable[_mds_pb2.ListChunkServersRequest, _mds_pb2.ListChunkServersReply]  # type: ignore[assignment]
@@ -269,14 +269,6 @@ class TopologyServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]: ...
 
     @_abc_1.abstractmethod
-    def AbandonPool(
-        self,
-        request: _mds_pb2.AbandonPoolRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_mds_pb2.AbandonPoolReply, _abc.Awaitable[_mds_pb2.AbandonPoolReply]]:
-        """Deletes a local pool that has lost a disk, with all its volumes and snapshots."""
-
-    @_abc_1.abstractmethod
     def Rescue(
         self,
         request: _mds_pb2.RescueRequest,
@@ -291,6 +283,14 @@ class TopologyServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_mds_pb2.AcceptRescueReply, _abc.Awaitable[_mds_pb2.AcceptRescueReply]]:
         """Stops reporting the volumes and file systems that may have lost writes in a rescue."""
+
+    @_abc_1.abstractmethod
+    def AcceptLoss(
+        self,
+        request: _mds_pb2.VolumeRef,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mds_pb2.Empty, _abc.Awaitable[_mds_pb2.Empty]]:
+        """Replaces with zeros the data of a volume and its snapshots that was only on lost disks."""
 
     @_abc_1.abstractmethod
     def ListPools(

@@ -92,7 +92,7 @@ def test_data_is_copied_between_nodes_and_pools_unless_the_node_is_full(driver: 
             assert (path / "file").read_text() == "kept", name
 
 
-def test_lost_disk_affects_only_its_volumes_which_can_be_removed_once_abandoned(driver: BlockDriver) -> None:
+def test_lost_disk_affects_only_its_volumes_which_can_be_removed_once_it_is_declared_lost(driver: BlockDriver) -> None:
     def problems(volume: csi.Volume) -> list[int]:
         request = csi.ControllerGetVolumeHealthRequest(volume_id=volume.volume_id)
         health = call(driver.controller.ControllerGetVolumeHealth, request).volume_health
@@ -110,9 +110,10 @@ def test_lost_disk_affects_only_its_volumes_which_can_be_removed_once_abandoned(
             create(driver, "late", NODE)
         assert capacity(driver, NODE) == 0 < capacity(driver, OTHER)
 
-        abandon = driver.command("pool", "abandon", f"local@{NODE}", "--yes")
-        until(lambda: subprocess.run(abandon, check=False).returncode == 0, "the pool is abandoned", TIMEOUT)
+        rescue = driver.command("rescue", NODE, "--yes")
+        until(lambda: subprocess.run(rescue, check=False).returncode == 0, "the disk is declared lost", TIMEOUT)
         assert writer.wait(TIMEOUT) != 0
+        assert problems(lost) == [csi.INACCESSIBLE] and [problems(each) for each in others] == [[], []]
     assert not driver.curve("volume", "attachments")
     call(driver.controller.DeleteVolume, csi.DeleteVolumeRequest(volume_id=lost.volume_id))
     call(driver.controller.DeleteSnapshot, csi.DeleteSnapshotRequest(**snapshot))

@@ -53,7 +53,7 @@ CurveVolumeIOErrors:
   quiet:
   - curve_volume_errors_total: 5
     curve_volume_condition{condition="failed"}: 0
-  # The pool is abandoned after five minutes, and the pod is deleted ten minutes later.
+  # The disk is declared lost after five minutes, and the pod is deleted ten minutes later.
   - curve_volume_errors_total{path="/local"}: 0x5 1x10 stale
     curve_volume_local_fault{path="/local"}: 1x5 stale
 CurveLocalVolumesUnavailable:
@@ -66,6 +66,11 @@ CurveDataRescued:
   - curve_cluster_health_reason{reason="data_rescued"}: 1
   quiet:
   - curve_cluster_health_reason{reason="volumes_damaged"}: 1
+CurveDataLost:
+  firing:
+  - curve_cluster_health_reason{reason="data_lost"}: 1
+  quiet:
+  - curve_cluster_health_reason{reason="data_rescued"}: 1
 CurveVolumesDamaged:
   firing:
   - curve_cluster_health_reason{reason="volumes_damaged"}: 1

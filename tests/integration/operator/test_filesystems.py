@@ -360,7 +360,7 @@ def first_node_ready(kubernetes: ControlPlane) -> Iterator[None]:
 @pytest.mark.slow
 @pytest.mark.usefixtures("first_node_ready")
 @pytest.mark.parametrize("site", [WITH_LOCAL_DISKS], indirect=True, ids=["local-disks"])
-async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_abandoned(
+async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_declared_lost(
     site: FilesystemHarness, kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_server, "CATCH_UP_DELAY", timedelta(seconds=2))
@@ -424,8 +424,13 @@ async def test_lost_local_disk_holds_up_nothing_and_is_replaced_after_it_is_aban
     finally:
         kubernetes.kubectl("uncordon", "n0")
 
-    await until(lambda status: "curve pool abandon" in str(status["reasons"]))
-    await mds.topology.AbandonPool(mds_pb2.AbandonPoolRequest(name="local@n1"))
+    await until(lambda status: "curve rescue" in str(status["reasons"]))
+    await mds.topology.Rescue(mds_pb2.RescueRequest(disks=["n1"]))
+    await until(lambda status: "has lost data of /n1" in str(status["reasons"]))
+    await mds.namespace.ReleaseVolume(
+        mds_pb2.ReleaseVolumeRequest(volume={"path": "/n1"}, holder=holder_messages.for_node("n1"))
+    )
+    await mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume={"path": "/n1"}, force=True))
     await until(lambda status: "retired" in condition(status, "LocalPoolsReady")["message"])
     site.pods.dead.clear()
     async with asyncio.timeout(120):

@@ -24,7 +24,7 @@ OPTIONS = PlaygroundOptions(chunkservers=1, disk_size=2 * GiB, sparse=True, loca
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(500)]
 
 
-def test_abandoned_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one(
+def test_lost_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one(
     playground: Playground, curve: CurveCommand, tmp_path: Path
 ) -> None:
     curve("volume", "create", "/db", "--size", "1Gi", "--pool", POOL, "--label", "csi.claim=shop/data-0")
@@ -41,13 +41,16 @@ def test_abandoned_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one(
             assert time.monotonic() < deadline, status
         assert json.loads(status)["health"] == "degraded"
 
-        unconfirmed = curve("pool", "abandon", POOL, check=False)
+        unconfirmed = curve("rescue", "playground", check=False)
         assert unconfirmed.returncode and "shop/data-0" in unconfirmed.stdout
         assert not sync.done()
-        curve("pool", "abandon", POOL, "--yes")
+        curve("rescue", "playground", "--yes")
         assert sync.exception(60).errno in (errno.EIO, errno.EROFS)
     subprocess.run(["umount", tmp_path], check=True, timeout=60)
     curve("volume", "detach", "/db")
 
     asyncio.run(playground.up(OPTIONS, timeout=UP_TIMEOUT))
-    curve("volume", "create", "/db", "--size", "1Gi", "--pool", POOL)
+    deadline = time.monotonic() + 60
+    while (accepted := curve("rescue", "--accept-loss", "/db", "--yes", check=False)).returncode:
+        assert time.monotonic() < deadline, accepted.stderr
+    assert "data_lost" not in curve("status", "-o", "json").stdout

@@ -148,14 +148,21 @@ async def retry(call: Callable[..., Awaitable[Any]]) -> Any:
             await asyncio.sleep(0.5)
 
 
-def run(script: Callable[[Scenario], Awaitable[None]], seed: int = 5, limit: float = 500.0, disk_size: int = 0) -> None:
+def run(
+    script: Callable[[Scenario], Awaitable[None]],
+    seed: int = 5,
+    limit: float = 500.0,
+    disk_size: int = 0,
+    world: World | None = None,
+) -> None:
     """Run the script, and fail if it has not finished after `limit` simulated seconds.
 
-    `disk_size` enlarges the chunkservers' disks to that many bytes.
+    `disk_size` enlarges the chunkservers' disks to that many bytes. Without a `world`, there are three chunkservers.
     """
-    world = World(seed)
-    world.pool_files = max(world.pool_files, disk_size // CHUNK_SIZE)
-    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
+    if world is None:
+        world = World(seed)
+        world.pool_files = max(world.pool_files, disk_size // CHUNK_SIZE)
+        world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
     scenario = Scenario(world, script)
     with simulated(world), pytest.MonkeyPatch.context() as patch:
         patch_servers(patch)

@@ -1,4 +1,4 @@
-"""Test local pools beside a replicated one: lost, returning and damaged disks, and their abandonment."""
+"""Test local pools beside a replicated one: lost, returning and damaged disks, and declaring them lost."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset.external_payloads import ExternalPayloads
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
-from curve_storage.errors import Corruption, FailedPrecondition, Fenced, NotFound
+from curve_storage.errors import Corruption, DataLost, FailedPrecondition, Fenced
 from curve_storage.mds import health
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.heartbeat import sender
@@ -20,6 +20,7 @@ from curve_storage.rpc import holder_messages
 from curve_storage.snapshotclone.state.tasks import TargetVolume
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
 from tests.simulation.cluster.administrator import Administrator, run_to_end
+from tests.simulation.cluster.lost_disks import declare_lost
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine, World
@@ -38,6 +39,7 @@ class LocalAdministrator(Administrator):
         self.machine = self.add_local_disk()
         await super().prepare()
         await self.create_local_pool()
+        self.disk_id = self.machine.host.member_id
         await self.create("/local", "abcd", POOL)
         await self.create("/replicated", "r...")
 
@@ -57,7 +59,11 @@ class LocalAdministrator(Administrator):
         return self.world.term().health.evaluate()
 
     async def until_healthy(self) -> None:
-        await self.until("the cluster is healthy", lambda: not self.reasons())
+        try:
+            await self.until("the cluster is healthy", lambda: not self.reasons())
+        except AssertionError as error:
+            error.add_note(str(self.reasons()))
+            raise
 
     async def expect_local_fault(self, text: str) -> None:
         """Wait for a reason with this text, and check that nothing but the local pool is affected."""
@@ -69,11 +75,15 @@ class LocalAdministrator(Administrator):
         self.world.kill(self.machine.process, power=True)
         await self.expect_local_fault("has sent no heartbeat")
 
-    async def abandon(self, name: str = POOL) -> None:
-        await self.call(self.mds.topology.AbandonPool, pb.AbandonPoolRequest(name=name))
+    async def give_up_disk(self) -> None:
+        await declare_lost(self, [self.disk_id])
 
     async def check_pool_can_be_used_again(self) -> None:
-        await self.create_local_pool()
+        """Check that /local is lost, and replace it with a new volume on a disk that the caller has added."""
+        with pytest.raises(DataLost):
+            await self.read("/local")
+        await self.delete("/local")
+        await self.until("the pool has copysets", lambda: all(e.successor for e in self.tables.lost_copysets.values()))
         await self.create("/local", "x...", POOL)
         await self.expect({"/local": "x...", "/replicated": "s..."})
         await self.until_healthy()
@@ -107,7 +117,7 @@ def run(scenario: Callable[[Any], Awaitable[None]], *, encrypted: bool = False) 
     run_to_end(LocalAdministrator(world, scenario), simulated(world))
 
 
-def test_node_that_returns_has_its_data_unless_its_pool_was_abandoned() -> None:
+def test_node_that_returns_has_its_data_unless_its_disk_was_declared_lost() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         await admin.snapshot("/local@s")
         await admin.clone("/local@s", "/clone")
@@ -116,18 +126,23 @@ def test_node_that_returns_has_its_data_unless_its_pool_was_abandoned() -> None:
         admin.start(admin.machine)
         await admin.expect({"/local": "abcd", "/clone": "abcd"})
         await admin.until_healthy()
-        with pytest.raises(FailedPrecondition, match="all its disks work"):
-            await admin.abandon()
+        with pytest.raises(FailedPrecondition, match="it is online"):
+            await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=["node"]))
 
         device = await admin.open("/local")
         await admin.lose_node()
         write = asyncio.ensure_future(device.write(0, bytes(BLOCK_SIZE)))
-        await admin.abandon()
-        with pytest.raises(Fenced):
+        await admin.give_up_disk()
+        with pytest.raises(DataLost):
             await asyncio.wait_for(write, 10)
-        assert not admin.reasons()
-        assert not await admin.snapshots()
-        admin.start(admin.machine)
+        await device.close()
+        await admin.expect_local_fault("has lost data of /local (up to 2 GiB, 1 snapshot(s)), /clone")
+        with pytest.raises(FailedPrecondition, match="too few disks"):
+            await admin.call(admin.mds.topology.AcceptLoss, LOCAL)
+        await admin.delete("/clone")
+        await admin.delete("/local@s")
+        admin.world.chunkservers.remove(admin.machine)
+        admin.add_local_disk()
         await admin.check_pool_can_be_used_again()
         await admin.check_nothing_leaks()
 
@@ -149,9 +164,10 @@ def test_backup_of_an_encrypted_volume_is_restored_onto_the_disk_that_replaces_a
         admin.start(admin.machine)
         await admin.until("the new disk has registered", lambda: len(admin.tables.chunkservers) == 5)
         await admin.expect_local_fault("I/O waits on /local")
-        await admin.abandon()
-        await admin.check_pool_can_be_used_again()
+        await admin.give_up_disk()
         assert (await service.finish(stuck, check=False)).error
+        await admin.settle()
+        await admin.check_pool_can_be_used_again()
         await service.finish((await service.manager.restore(backup, TargetVolume(path="/back", pool=POOL))).id)
         await admin.expect({"/back": "abcd"})
 
@@ -193,27 +209,31 @@ def test_lost_node_delays_neither_fencing_nor_removal_nor_key_rotation_of_replic
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_restore_of_the_metadata_continues_when_the_lost_pool_is_abandoned(is_replaced: bool) -> None:
+def test_restore_of_the_metadata_continues_when_the_disk_is_declared_lost(is_replaced: bool) -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         backup = admin.back_up_metadata()
-        name = "deleted-2@node" if is_replaced else POOL
         await admin.lose_node()
         if is_replaced:
-            await admin.abandon()
+            await admin.give_up_disk()
             admin.add_local_disk()
             await admin.check_pool_can_be_used_again()
         device = await admin.open("/replicated")
         restore = asyncio.ensure_future(admin.restore_metadata(backup))
-        await admin.until("it waits", lambda: f"curve pool abandon {name}" in admin.world.term().restore.status)
-        await admin.abandon(name)
-        assert await asyncio.wait_for(restore, 30) <= {"pool_found"}
+        if not is_replaced:
+            advice = f"curve rescue {admin.disk_id}"
+            await admin.until("it waits", lambda: advice in admin.world.term().restore.status)
+            await admin.give_up_disk()
+        assert "copysets_skipped" in await asyncio.wait_for(restore, 30)
         await device.write(0, bytes(BLOCK_SIZE))
-        await admin.until_healthy()
         if is_replaced:
             await admin.expect({"/local": "x..."})
         else:
-            with pytest.raises(NotFound):
+            with pytest.raises(DataLost):
                 await admin.read("/local")
+        for entry in list(admin.tables.entries.values()):
+            if entry.pool == POOL:
+                await admin.delete(str(entry.id))
+        await admin.until_healthy()
 
     run(scenario)
 
@@ -298,7 +318,8 @@ def test_damaged_replica_is_not_replaced_by_an_empty_one(damage: str) -> None:
         await admin.expect_local_fault("corrupt or missing replica")
         with pytest.raises((TimeoutError, Corruption)):
             await asyncio.wait_for(admin.read("/local"), 15)
-        await admin.abandon()
+        await admin.give_up_disk()
+        admin.world.chunkservers.remove(admin.machine)
         await admin.check_pool_can_be_used_again()
         await admin.check_nothing_leaks()
 
@@ -423,7 +444,7 @@ def test_drain_moves_no_data_to_the_empty_mount_point_of_another_disk() -> None:
 
 
 @pytest.mark.slow
-def test_volume_without_data_on_the_lost_disk_can_be_saved_before_the_pool_is_abandoned() -> None:
+def test_volume_without_data_on_the_lost_disk_is_kept_when_that_disk_is_declared_lost() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         service = await BackupService.start(admin)
         second = admin.add_local_disk()
@@ -434,16 +455,17 @@ def test_volume_without_data_on_the_lost_disk_can_be_saved_before_the_pool_is_ab
         await admin.create("/spared", "ebcd", POOL)
         assert not any("/spared" in each.message for each in admin.reasons())
         backup = await service.back_up("/spared")
-        await admin.abandon()
-        await admin.create_local_pool()
+        await declare_lost(admin, [admin.disk_id + 1])
         await service.finish((await service.manager.restore(backup, TargetVolume(path="/back", pool=POOL))).id)
-        await admin.expect({"/back": "ebcd"})
+        await admin.expect({"/back": "ebcd", "/spared": "ebcd"})
+        await admin.delete("/local")
+        await admin.until_healthy()
 
     run(scenario)
 
 
 @pytest.mark.slow
-def test_pool_can_be_abandoned_if_the_target_of_a_move_is_lost_in_joint_consensus() -> None:
+def test_data_is_rescued_if_the_target_of_a_move_is_lost_in_joint_consensus() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         await admin.drain(admin.machine.host.member_id)
         target = admin.add_local_disk()
@@ -451,8 +473,10 @@ def test_pool_can_be_abandoned_if_the_target_of_a_move_is_lost_in_joint_consensu
             await asyncio.sleep(0.0005)
         admin.world.kill(target.process, power=True)
         await asyncio.sleep(10)
-        assert any("curve pool abandon" in each.message for each in admin.reasons()), admin.reasons()
-        await admin.abandon()
+        assert any(f"curve rescue {admin.disk_id + 1}" in each.message for each in admin.reasons()), admin.reasons()
+        await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=[str(admin.disk_id + 1)]))
+        await asyncio.sleep(10)
+        await admin.expect({"/local": "abcd"})
 
     run(scenario)
 
@@ -482,23 +506,18 @@ def test_drain_to_a_disk_that_fills_up_loses_nothing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_backup_later", [False, True])
-def test_restore_keeps_the_new_volumes_of_a_disk_that_returned_after_its_abandonment(is_backup_later: bool) -> None:
+def test_restore_keeps_the_new_volumes_on_the_disk_that_has_replaced_a_lost_one() -> None:
     async def scenario(admin: LocalAdministrator) -> None:
         await admin.lose_node()
+        await admin.give_up_disk()
         backup = admin.back_up_metadata()
-        await admin.abandon()
-        if is_backup_later:
-            backup = admin.back_up_metadata()
-        admin.start(admin.machine)
+        admin.add_local_disk()
         await admin.check_pool_can_be_used_again()
-        restore = asyncio.ensure_future(admin.restore_metadata(backup))
-        if not is_backup_later:
-            await admin.until("it waits", lambda: "curve pool abandon" in admin.world.term().restore.status)
-            await admin.abandon(admin.world.term().restore.status.split()[-1])
-        await asyncio.wait_for(restore, 30)
-        assert admin.tables.chunkservers[admin.machine.host.member_id].admin != pb.ADMIN_STATE_RETIRED
+        await asyncio.wait_for(admin.restore_metadata(backup), 30)
         await admin.expect({"/local": "x..."})
+        # No copyset was left to record the deletion of the old volume, so it is reported again.
+        (reason,) = admin.reasons()
+        await admin.delete(str(*reason.volume_ids))
         await admin.until_healthy()
 
     run(scenario)

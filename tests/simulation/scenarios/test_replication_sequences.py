@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 from curve_storage.crypto.encryption import Sealer
-from curve_storage.errors import Unavailable
+from curve_storage.errors import FailedPrecondition, Unavailable
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.proto.mds_pb2 import VolumeRef
 from curve_storage.snapshotclone.replication import blocks
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from tests.simulation.cluster.lost_disks import declare_lost
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.two_sites import Site, sites
 from tests.simulation.cluster.world import StorageMachine
@@ -61,10 +62,9 @@ def replicate_to_local_disk(a: Site, b: Site) -> StorageMachine:
 
 
 def lose_local_disk(site: Site, machine: StorageMachine) -> None:
+    disk = machine.host.member_id
     site.world.kill(machine.process, power=True)
-    context = site.world.term().context
-    site.until(lambda: context.describe_local_losses(context.tables.pool_named(POOL)))
-    site.call(site.admin.mds.topology.AbandonPool, mds_pb2.AbandonPoolRequest(name=POOL))
+    site.do(declare_lost(site.admin, [disk]))
     site.stop()
     site.start()
     site.sleep(5)
@@ -109,6 +109,20 @@ def test_sites_become_equal_after_a_rescue_has_made_their_common_point_differ(
         site.do(term.rescue._volumes.fence(term.context.tables.copysets.keys()), leader.process)
         a.write(data="b...")
         b.until(lambda: b.read_point().get("data") == "baax", 60, 2)
+
+
+def test_standby_keeps_its_intact_copy_of_a_volume_that_the_primary_has_lost() -> None:
+    with sites() as (a, b):
+        machine = replicate_to_local_disk(a, b)
+        a.demote()
+        b.promote()
+        b.write(**SECOND)
+        a.wait_for_point(**SECOND)
+        lose_local_disk(b, machine)
+        with pytest.raises(FailedPrecondition, match="the other site may still have the data"):
+            b.call(b.admin.mds.topology.AcceptLoss, VolumeRef(path=b.path("log")))
+        b.write(data="zzzz")
+        a.until(lambda: a.read_point() == SECOND | {"data": "zzzz"}, 300, 5)
 
 
 def test_planned_move_does_not_complete_without_a_volume() -> None:

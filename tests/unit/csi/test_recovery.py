@@ -84,7 +84,7 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
     [
         (read(BLOCK, SHARED), ""),
         (read(BLOCK, owner="StrimziPodSet"), ""),
-        (read(BLOCK, volume("block.test", "1.c.local@n1.b"), ending=True), "curve pool abandon local@n1"),
+        (read(BLOCK, volume("block.test", "1.c.local@n1.b"), ending=True), "curve rescue n1"),
         (read(BLOCK, SCRATCH, inline={"name": "scratch", "ephemeral": {}}), ""),
         (read(BLOCK, SCRATCH, inline={"name": "other", "ephemeral": {}}), "its local volume"),
         (read(BLOCK, owner=""), "no owner"),

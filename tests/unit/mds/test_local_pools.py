@@ -1,17 +1,17 @@
-"""Tests for the rules of local pools, their abandonment and their cost."""
+"""Tests for the rules of local pools and their cost."""
 
 from __future__ import annotations
 
-import itertools
 import time
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from curve_storage.errors import FailedPrecondition, InvalidArgument, NotLeader
+from curve_storage.errors import DataLost, FailedPrecondition, InvalidArgument
 from curve_storage.mds.api import convert
 from curve_storage.mds.metrics import MdsMetrics
-from curve_storage.mds.state.records import DELETING, META, PoolRecord, SegmentRecord, SnapshotRecord, pack_ids
+from curve_storage.mds.state.records import META, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import GiB
@@ -49,8 +49,6 @@ async def test_local_pool_refuses_what_needs_several_nodes(pooled: Any) -> None:
     await term.namespace.create_volume("/a", GiB, pool=POOL)
     with pytest.raises(InvalidArgument, match="cannot share"):
         await term.attachments.attach_shared("/a", 0, node="a", explicit=False, read_only=False, timeout=1)
-    with pytest.raises(FailedPrecondition, match="not a local pool"):
-        await term.pool_abandonment.abandon_pool("default")
 
 
 async def test_lost_disk_has_one_reason_that_names_its_claims(pooled: Any) -> None:
@@ -61,47 +59,38 @@ async def test_lost_disk_has_one_reason_that_names_its_claims(pooled: Any) -> No
     (reason,) = pooled.term.health.evaluate()
     assert pooled.words() == ("degraded", ["local_volumes_unavailable"])
     assert (reason.pool_id, reason.volume_ids) == (pool.id, (volume.id,))
-    assert "PVC db/data-0" in reason.message and f"curve pool abandon {POOL}" in reason.message
+    assert "PVC db/data-0" in reason.message and "curve rescue " in reason.message
 
 
-async def test_abandonment_resumes_after_a_failover_at_every_commit(pooled: Any) -> None:
-    for step in itertools.count():
-        pool = await add_local_pool(pooled)
-        term = pooled.term
-        volume = (await term.namespace.create_volume("/a", GiB, pool=POOL)).id
-        segment = SegmentRecord(volume=volume, index=0, pool=pool.id, first_chunk=1, copysets=pack_ids([1] * 64))
-        await term.context.state.commit(segment, SnapshotRecord(volume=volume, name="s", sn=1))
-        await lose_last_disk(pooled)
-
-        async def commit(*changes: Any, last: int = pooled.store.commits + step) -> None:
-            pooled.store.leader = pooled.store.commits < last
-            await type(pooled.store).commit(pooled.store, *changes)
-
-        pooled.store.commit = commit
-        try:
-            await term.pool_abandonment.abandon_pool(POOL)
-            break
-        except NotLeader:
-            term = await pooled.lead()
-        await pooled.beats(12)
-        tables = term.context.tables
-        assert tables.segments or all(each.status == DELETING for each in tables.entries.values())
-        assert any("curve pool abandon" in each.message for each in term.health.evaluate())
-        await term.pool_abandonment.abandon_pool(POOL)
-        assert not (tables.entries or tables.segments or tables.snapshots or term.space.provisioned_bytes(POOL))
-        assert pooled.words() == ("healthy", [])
-    assert step >= 7
-
-
-async def test_repeated_request_spares_a_later_pool_of_the_same_name(pooled: Any) -> None:
-    first = await add_local_pool(pooled)
+async def test_pool_without_disks_is_healthy_and_can_be_deleted_once_its_lost_volumes_are(pooled: Any) -> None:
+    pool = await add_local_pool(pooled)
     term = pooled.term
+    volume = (await term.namespace.create_volume("/a", GiB, pool=POOL)).id
+    segment = SegmentRecord(volume=volume, index=0, pool=pool.id, first_chunk=1, copysets=pack_ids([1] * 64))
+    await term.context.state.commit(segment)
     await lose_last_disk(pooled)
-    await term.pool_abandonment.abandon_pool(POOL, first.id)
-    second = await add_local_pool(pooled)
+    await term.rescue.declare_lost(term.context.members_of_pool(pool))
+    await term.rescue.run_once()
+    assert pooled.words() == ("degraded", ["data_lost"])
+    with pytest.raises(DataLost):
+        term.segments.choose(term.context.tables.entries[volume])
+    await term.namespace.delete("/a", 0, force=True)
+    assert pooled.words() == ("healthy", [])
+    assert await term.garbage_collector.run_once() == 1
+    await term.pool_deletion.delete_pool(POOL)
+
+
+async def test_copyset_is_not_given_up_while_another_disk_of_its_pool_may_have_it(pooled: Any) -> None:
+    pool = await add_local_pool(pooled)
+    term = pooled.term
+    tables = term.context.tables
+    (first,) = term.context.members_of_pool(pool)
+    tables.put(replace(tables.chunkservers[first], id=99, uuid="target of a move"))
     await lose_last_disk(pooled)
-    await term.pool_abandonment.abandon_pool(POOL, first.id)
-    assert term.pools.find_pool(POOL) == second
+    for disk, lost_copysets in ((first, 0), (99, 4)):
+        await term.rescue.declare_lost([disk])
+        await term.rescue.run_once()
+        assert len(tables.lost_copysets) == lost_copysets
 
 
 @pytest.mark.slow

@@ -182,11 +182,11 @@ def test_last_disk_of_a_node_is_removed_only_when_its_pool_is_empty(world: World
     assert world.mds.chunkservers[0].draining and not world.pools_made
 
 
-def test_removed_dead_node_stays_until_its_pool_is_abandoned(world: World) -> None:
+def test_removed_dead_node_stays_until_its_disk_is_declared_lost(world: World) -> None:
     set_running(world, LOCAL[0], False)
     del world.resource["spec"]["storage"]["nodes"][0], world.nodes[0]
     assert not removal_actions(world) and not world.status().waiting_for
-    assert "curve pool abandon local@n0" in condition(world, "DisksRemoved").message
+    assert "curve rescue 1" in condition(world, "DisksRemoved").message
     change_pool(world, 0)
     world.retire(1)
     world.step()
@@ -204,7 +204,7 @@ def test_disk_is_drained_if_another_on_its_node_has_room(world: World, capacity:
     assert [each.id for each in removal_actions(world)] == ([1] if capacity > 100 else [])
 
 
-def test_crashing_pod_is_recreated_only_after_its_disk_is_abandoned(world: World) -> None:
+def test_crashing_pod_is_recreated_only_after_its_disk_is_declared_lost(world: World) -> None:
     set_running(world, LOCAL[0], False)
     pod = world.pods[-1]
     state = {"waiting": {"reason": "CrashLoopBackOff"}}

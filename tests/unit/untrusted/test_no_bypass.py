@@ -37,7 +37,7 @@ PROGRAM_STARTERS = (
     "curve_storage/fs/mount/moved_directories.py",
 )
 UNFINISHED_COMMAND = re.compile(r"(?<![\w/.-])(kubectl|curve|helm) [a-z-]((?![.,;:)] |[`\n]).)*\Z")
-CHOSEN_BY_CODE = ("option", "flags", "self._context.suggest_abandoning()")
+CHOSEN_BY_CODE = ("option", "flags", "self._context.suggest_rescue()")
 """Expressions in suggested commands that stand for options or further advice, and not for a value."""
 Rule = Callable[[str, ast.AST], bool]
 """Returns whether a node of the syntax tree of a module, which is named by its path, breaks a rule."""

@@ -137,7 +137,7 @@ async def _release(client: MdsClient, volume_id: int, node: str) -> None:
             mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=volume_id), holder=holder_messages.for_node(node))
         )
     except NotFound:
-        # The volume no longer exists, for example because its pool was abandoned.
+        # The volume no longer exists.
         return
     except CurveError as error:
         say(f"warning: failed to release the volume; it remains attached to node {node}: {error}", err=True)

@@ -8,11 +8,12 @@ from typing import Annotated, Any
 import typer
 from rich.console import Console
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
+from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, print_trimmed, show, table
 from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
+from curve_storage.units import format_size
 
 _TIMEOUT = 60.0
 
@@ -42,6 +43,9 @@ def rescue(
     accept: Annotated[
         bool, typer.Option("--accept", help="Stop reporting the rescued data, after you have checked it.")
     ] = False,
+    accept_loss: Annotated[
+        str, typer.Option(metavar="VOLUME", help="Replace the lost data of this volume and its snapshots with zeros.")
+    ] = "",
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -50,8 +54,18 @@ def rescue(
     Data that has lost its quorum continues from its most current replica, which may lack acknowledged writes. Its
     volumes and file systems must be attached or mounted again. A lost disk can never rejoin with its data.
 
+    Data without any replica fails with an I/O error, until you delete its volume or use --accept-loss.
+
     Without arguments, this lists the disks that are down, and shows the progress of a rescue.
     """
+    if accept_loss:
+        if disks or dry_run or accept:
+            raise InvalidArgument("--accept-loss cannot be combined with other requests", todo="Run it separately")
+        if not yes:
+            confirm(f"Replace the lost data of volume {accept_loss} and of its snapshots with zeros?")
+        call_mds(config, lambda mds: mds.topology.AcceptLoss(volume_ref(accept_loss)), _TIMEOUT)
+        say(f"the lost data of volume {accept_loss} now reads as zeros. Attach it again, and check its contents")
+        return
     if accept:
         if disks or dry_run:
             raise InvalidArgument("--accept cannot be combined with disks or --dry-run", todo="Run it separately")
@@ -96,8 +110,11 @@ def _render(out: Console, reply: mds_pb2.RescueReply) -> None:
 
 
 def _describe_effect(row: dict[str, Any]) -> str:
+    snapshots = row["lost_snapshots"]
     effects = {
-        f"LOSES its data in {row['without_survivor']} copyset(s)": row["without_survivor"],
+        f"LOSES up to {format_size(row['lost_bytes'])}": row["lost_bytes"],
+        f"LOSES data of {len(snapshots)} snapshot(s)": snapshots,
+        "LOSES data": row["without_survivor"] and not (row["lost_bytes"] or snapshots),
         "may lack its last writes": row["with_survivor"],
         "waits for other disks": row["waiting"],
         "holds the contents of shared files": row["holds_objects"],

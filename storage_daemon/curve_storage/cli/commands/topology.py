@@ -13,16 +13,15 @@ from curve_storage.cli.commands.status import POOL_COLUMNS
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds
 from curve_storage.cli.lookup import daemon_kind, find_chunkserver, find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show_rows, size, styled_state
-from curve_storage.cli.terminal import confirm, say
+from curve_storage.cli.terminal import say
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.telemetry.claims import CLAIM_LABEL
 
 servers = typer.Typer(help="List the machines on which chunkservers and metaservers run.", no_args_is_help=True)
 chunkservers = typer.Typer(
     help="List, drain and retire chunkservers (one per disk) and metaservers.", no_args_is_help=True
 )
-pools = typer.Typer(help="Create, list, delete and abandon pools.", no_args_is_help=True)
+pools = typer.Typer(help="Create, list and delete pools.", no_args_is_help=True)
 copysets = typer.Typer(help="List copysets, the Raft groups that store chunks.", no_args_is_help=True)
 
 POOL_CREATE_TIMEOUT = 60.0
@@ -53,11 +52,6 @@ CHUNKSERVER_COLUMNS = (
     Column("LEADERS", lambda r: str(r["leaders"]), right=True),
     Column("SCATTER", lambda r: str(r["scatter_width"]), right=True),
     Column("LAST HEARTBEAT", lambda r: _ago(r["last_heartbeat"])),
-)
-ABANDONED_COLUMNS = (
-    Column("VOLUME", lambda r: r["path"]),
-    Column("PVC", lambda r: r["labels"].get(CLAIM_LABEL, "-")),
-    Column("SIZE", lambda r: size(r["size"]), right=True),
 )
 COPYSET_COLUMNS = (
     Column("COPYSET", lambda r: f"{r['pool_id']}/{r['copyset_id']}"),
@@ -206,32 +200,6 @@ def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], 
     """Delete a pool that has no volumes or file systems. Safe to repeat."""
     call_mds(config, lambda mds: mds.topology.DeletePool(mds_pb2.DeletePoolRequest(name=name)), POOL_CREATE_TIMEOUT)
     say(f"pool {name} deleted")
-
-
-@pools.command("abandon")
-def abandon_pool(
-    name: Annotated[str, typer.Argument(help="Name of the local pool, as POOL@NODE.")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-    config: ConfigOption = None,
-) -> None:
-    """Give up a local pool that has lost a disk, and permanently delete its volumes and snapshots. Safe to repeat.
-
-    Backups are kept. If the disk returns, it deletes its data.
-    """
-
-    def call(*, dry_run: bool = False, pool_id: int = 0) -> mds_pb2.AbandonPoolReply:
-        request = mds_pb2.AbandonPoolRequest(name=name, dry_run=dry_run, pool_id=pool_id)
-        return call_mds(config, lambda mds: mds.topology.AbandonPool(request), POOL_CREATE_TIMEOUT)
-
-    found = call(dry_run=True)
-    say(f"pool {name}: {found.cause}")
-    show_rows(list(map(message_to_dict, found.volumes)), ABANDONED_COLUMNS, Format.TABLE, empty="It has no volumes.")
-    if not yes:
-        lost = f"{len(found.volumes)} volume(s) and {found.snapshots} snapshot(s)"
-        confirm(f"Permanently delete the pool with {lost}, even if its disk returns?")
-    # The ID ensures that this abandons the pool that the user has seen, not a newer one of the same name.
-    call(pool_id=found.pool_id)
-    say(f"pool {name} abandoned")
 
 
 @copysets.command("list")

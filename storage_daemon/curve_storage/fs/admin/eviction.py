@@ -20,7 +20,7 @@ from typing import Final
 from curve_storage.aio.tasks import gather_all
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError, Fenced, Unavailable
+from curve_storage.errors import CurveError, DataLost, Fenced, Unavailable
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
@@ -50,7 +50,12 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
     Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
     """
     async with admin_access(cluster, name) as (_, metadata):
-        await gather_all([metadata.execute(each, EvictSession(mount)) for each in metadata.partition_inos])
+
+        async def evict_from(partition_ino: int) -> None:
+            with suppress(DataLost):
+                await metadata.execute(partition_ino, EvictSession(mount))
+
+        await gather_all([evict_from(each) for each in metadata.partition_inos])
     failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
     await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
     if failure:
@@ -109,7 +114,7 @@ async def evict(cluster: Cluster, name: str, mount: int, token: bytes, timeout: 
         )
         try:
             # Fenced means that the session has already ended. It also stops the client, so each partition gets its own.
-            with suppress(Fenced):
+            with suppress(Fenced, DataLost):
                 await metadata.execute(ino_in_partition, EndSession())
         finally:
             await metadata.close()

@@ -30,7 +30,16 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InUse, NoSpace, NotFound, Unavailable
+from curve_storage.errors import (
+    CurveError,
+    DataLost,
+    DeadlineExceeded,
+    FailedPrecondition,
+    InUse,
+    NoSpace,
+    NotFound,
+    Unavailable,
+)
 from curve_storage.fs.admin import snapshot_list
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
@@ -307,7 +316,8 @@ async def _drop_partitions(metadata: RemoteMetadataClient, filesystem: pb.Filesy
     # A pending partition is one that is being added, and may have been formatted already.
     for each in (*filesystem.partitions, *filesystem.pending_partitions):
         # The request is routed by an inode number, whose high bits are the partition number.
-        await metadata.execute(each.number << INO_BITS | ROOT_INO, DropPartition())
+        with suppress(DataLost):
+            await metadata.execute(each.number << INO_BITS | ROOT_INO, DropPartition())
 
 
 def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:
@@ -325,6 +335,9 @@ async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_o
         # first, one that completes between the two reads would be in neither result.
         unnamed = await snapshot_list.list_all(metadata, unnamed=True)
         named = await snapshot_list.list_all(metadata)
+    except DataLost:
+        # The snapshots were lost with the metadata.
+        return
     except (DeadlineExceeded, Unavailable) as error:
         raise Unavailable(
             f"cannot check whether the file system has snapshots: {error.what}",

@@ -76,6 +76,8 @@ class FilesystemMount:
         self._read_only = mount.read_only
         self.stall = StallMonitor(cluster.clock, grant.where)
         self._remote = RemoteMetadataClient(cluster, grant, self.stall, session=mount.id, timeout=None)
+        # Journals, leases and polls would retry forever. A mount that has ended fails all I/O, and can be unmounted.
+        self._remote.calls.is_loss_fatal = True
         self._metadata = WriteBehindClient(self._remote)
         self._objects = SliceStore(grant.stores(cluster), self._metadata, self.stall, grant.generation)
         self._filesystem: Filesystem | None = None

@@ -79,9 +79,7 @@ class Service:
         a restore instead of concluding that its volume was deleted.
         """
         term = await self._confirmed_term(context)
-        tables = term.context.tables
-        # Giving up the last pool with its volumes also leaves no pool, but those volumes are then really gone.
-        if not tables.pools and not any(pool.abandoned for pool in tables.deleted_pools.values()):
+        if not term.context.tables.pools:
             raise Unavailable(
                 "the MDS has no pool: either the cluster is new or etcd has lost its data",
                 todo="If there were volumes, restore a backup: curve metadata restore FILE",

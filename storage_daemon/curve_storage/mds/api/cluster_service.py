@@ -34,7 +34,6 @@ from curve_storage.mds.api.volume_service import NamespaceService
 from curve_storage.mds.health_checks.local_pools import check_unused_local_disks
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
-from curve_storage.mds.topology import pool_abandonment
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.model.pool_names import is_local_pool
 from curve_storage.proto import mds_pb2 as pb
@@ -108,24 +107,13 @@ class TopologyService(Service, rpc.TopologyServicer):
         await term.run(term.pool_deletion.delete_pool(request.name))
         return pb.Empty()
 
-    async def AbandonPool(self, request: pb.AbandonPoolRequest, context: Context[Any, Any]) -> pb.AbandonPoolReply:
-        term = self._leadership.term()
-        # A restore may be waiting for the lost disk, and the metadata is not confirmed until the restore has ended.
-        if not term.restore.running:
-            term = await self._confirmed_term(context)
-        mds_context = term.context
-        pool = pool_abandonment.find_pool(mds_context, request.name, request.pool_id)
-        cause = pool_abandonment.check_abandonable(mds_context, pool)
-        entries = pool_abandonment.find_volumes(mds_context.tables, pool)
-        reply = pb.AbandonPoolReply(
-            pool_id=pool.id,
-            volumes=[convert.volume(term, each) for each in entries],
-            snapshots=sum(mds_context.tables.count_snapshots(each.id) for each in entries),
-            cause=cause,
-        )
-        if not request.dry_run:
-            await term.run(term.pool_abandonment.abandon_pool(pool.name, pool.id))
-        return reply
+    async def AcceptLoss(self, request: pb.VolumeRef, context: Context[Any, Any]) -> pb.Empty:
+        term = await self._confirmed_term(context)
+        # A deleted volume, whose snapshots may lack data, has only its ID.
+        volume = request.id or term.namespace.find_volume(request.path, 0).id
+        await term.run(term.loss_acceptance.accept(volume, time_left(context)))
+        await record_facts(term, [volume], context)
+        return pb.Empty()
 
     async def Rescue(self, request: pb.RescueRequest, context: Context[Any, Any]) -> pb.RescueReply:
         # Do not wait for the confirmation of the metadata. It, or a restore, may be waiting for the lost disks.
@@ -182,6 +170,8 @@ class TopologyService(Service, rpc.TopologyServicer):
         else:
             keys = sorted(key for key in mds_context.tables.copysets if key[0] == request.pool_id)
         reply = await convert.copysets(mds_context, keys)
+        lost = mds_context.tables.lost_copysets
+        reply.lost_ids.extend(each for each in request.copyset_ids if (request.pool_id, each) in lost)
         if request.node:
             convert.mark_near_members(reply, mds_context.tables, node=request.node, zone=request.zone)
         return reply

@@ -36,6 +36,7 @@ from curve_storage.mds.topology.heartbeat import HeartbeatResult
 from curve_storage.mds.topology.metadata_mark import MetadataMark
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.disks import find_condition
+from curve_storage.mds.view.lost_data import has_lost_data
 from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
@@ -82,6 +83,7 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
         encrypted=entry.data_key is not None,
         master_key=entry.data_key.master if entry.data_key else "",
         is_key_missing=entry.data_key is not None and not context.master_keys.wrapper.find_master(entry.data_key),
+        has_lost_data=has_lost_data(context.tables, entry.id),
         shared=[
             pb.SharedAttachment(
                 node=node,

@@ -15,6 +15,7 @@ from curve_storage.mds.rescue.volumes import find_volumes
 from curve_storage.mds.state.records import DELETING
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import find_suspect_copysets
+from curve_storage.mds.view.lost_data import find_volume_losses
 from curve_storage.model.holder import ObjectServerHolder
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL
@@ -31,9 +32,15 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
     reply.candidates.extend(convert.chunkserver(context, tables.processes_of(each.id)) for each in others)
 
     outcomes = await _add_copysets(context, tables.lost.union(named), reply)
+    outcomes |= dict.fromkeys(tables.lost_copysets, Outcome.NO_SURVIVOR)
+    hopeless = {key for key, outcome in outcomes.items() if outcome is Outcome.NO_SURVIVOR}
+    losses = {each.entry.id: each for each in find_volume_losses(tables, hopeless)}
     for entry, keys in await find_volumes(tables, outcomes.keys()):
-        if entry.status != DELETING:
+        if entry.status != DELETING or entry.id in losses:
             data = _count_outcomes(keys, outcomes)
+            if (loss := losses.get(entry.id)) is not None:
+                data.lost_bytes = loss.size
+                data.lost_snapshots.extend(loss.snapshots)
             data.id, data.name, data.claim = entry.id, tables.path(entry), entry.labels.get(CLAIM_LABEL, "")
             data.holds_objects = isinstance(entry.holder, ObjectServerHolder)
             reply.volumes.append(data)

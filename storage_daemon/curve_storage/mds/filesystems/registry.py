@@ -336,6 +336,8 @@ class FilesystemRegistry:
         used = Counter(key for each in tables.filesystems.values() for key in each.partitions)
         views = LazyCopysetViews(tables, self._context.monitor, self._context.clock.monotonic())
         candidates = [views[key] for key in tables.pool_copysets[found.id]]
+        if not candidates:
+            raise FailedPrecondition(f"pool {pool} has lost all its metaservers", todo="Add metaservers to it")
         while len(copysets) < count:
             copysets += (placement.choose_copyset(candidates, copysets, used),)
         return copysets

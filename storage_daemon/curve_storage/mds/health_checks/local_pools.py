@@ -24,7 +24,7 @@ from curve_storage.mds.health_checks.reason import (
 )
 from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.view import failing_disks
+from curve_storage.mds.view import failing_disks, local_disks
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.mds.view.reports import DiskState
 from curve_storage.mds.view.space_reserve import SpaceReserve
@@ -53,7 +53,8 @@ def _check_stopped_copysets(
     if not stopped:
         return
     if cause := context.describe_local_losses(pool):
-        todo = f"Bring the disk back, or if it is permanently lost: curve pool abandon {shell_word(pool.name)}"
+        disk = min(local_disks.list_missing_disks(context.tables, context.monitor, pool, context.clock.monotonic()))
+        todo = f"Bring the disk back, or if it is permanently lost: curve rescue {shell_word(disk)}"
     elif stopped - survey.creating_local:
         cause = f"{len(stopped)} copysets do not serve"
         todo = "Unless their chunkserver is starting, read its log"

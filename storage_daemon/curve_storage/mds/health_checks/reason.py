@@ -63,11 +63,14 @@ def join_truncated(items: list[str]) -> str:
     return ", ".join(items[:MAX_LISTED]) + (f" and {more} more" if more > 0 else "")
 
 
+def name_volume(context: MdsContext, entry: EntryRecord) -> str:
+    """Name a volume by its PVC, or by its path if it has none."""
+    return f"PVC {claim}" if (claim := entry.labels.get(CLAIM_LABEL)) else context.tables.path(entry)
+
+
 def list_volumes(context: MdsContext, volumes: Iterable[EntryRecord]) -> str:
-    """Name the first few volumes by their PVC, or by their path if they have none."""
-    return join_truncated(
-        [f"PVC {claim}" if (claim := each.labels.get(CLAIM_LABEL)) else context.tables.path(each) for each in volumes]
-    )
+    """Name the first few volumes."""
+    return join_truncated([name_volume(context, each) for each in volumes])
 
 
 def list_copysets(keys: list[CopysetKey]) -> str:

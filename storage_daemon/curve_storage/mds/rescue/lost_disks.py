@@ -57,6 +57,7 @@ async def select(context: MdsContext, transport: Transport, names: Sequence[str]
     selected = named.union(each.id for disk in named for each in context.tables.processes_of(disk))
     # The daemon of a disk that hangs still sends frames.
     silent = {each for each in selected - context.tables.lost if not disks.has_failed(context.monitor, each)}
+    silent = {each for each in silent if _is_gone(context, each)}
     await _check_unheard(context, transport, silent)
     return selected
 
@@ -76,7 +77,9 @@ def _match(context: MdsContext, name: str) -> list[int]:
     if not found:
         raise NotFound(f"no disk or node matches {name!r}", todo="List the disks: curve chunkserver list")
     gone = [each for each in found if each.lost or _is_gone(context, each.id)]
-    if not name.isdecimal():
+    if name.isdecimal():
+        gone = gone or [each for each in found if _has_ruined_copyset(context, each.id)]
+    else:
         # A replacement has the same names, and may be down for a moment.
         replacements = {new.id for each in gone if (new := disks.find_replacement(tables, each)) is not None}
         gone = [each for each in gone if each.lost or each.id not in replacements]
@@ -88,6 +91,14 @@ def _match(context: MdsContext, name: str) -> list[int]:
             f"curve chunkserver drain {shell_word(found[0].id)}",
         )
     return [each.id for each in gone]
+
+
+def _has_ruined_copyset(context: MdsContext, disk: int) -> bool:
+    """Return whether a disk has the corrupt or missing replica of a copyset that has no intact one."""
+    tables = context.tables
+    now = context.clock.monotonic()
+    records = (tables.copysets[key] for key in tables.copysets_on_disk(disk))
+    return any(context.monitor.lost(each, now).union(tables.lost).issuperset(each.members) for each in records)
 
 
 def _is_reported_member(context: MdsContext, member: int) -> bool:
@@ -126,7 +137,7 @@ async def declare_lost(context: MdsContext, members: Iterable[int]) -> None:
         new = sorted(set(members) - tables.lost)
         known = (tables.chunkservers.get(each) or _unknown_disk(context, each) for each in new)
         # Without an address, no client is sent to the disk any more.
-        records = [replace(each, admin=RETIRED, lost=True, may_return=False, address="") for each in known]
+        records = [replace(each, admin=RETIRED, lost=True, address="") for each in known]
         await context.state.commit_in_batches(records)
     for member in new:
         if context.monitor.has_reported(member):

@@ -9,7 +9,7 @@ Each step follows from the records and the reports, so the next MDS leader conti
 5. When it reports as the leader, repair the volumes (see `volumes`), and remove `rescue` from the record.
 
 The schedulers then add replicas as usual. Other survivors are rebuilt too, because their logs may contradict the chosen
-one's.
+one's. A copyset without a survivor is given up instead; see `topology.lost_copysets`.
 
 A *restore* of the metadata needs the copysets, and replaces the records of volumes and mounts. While one is running,
 step 4 therefore comes before step 3.
@@ -31,6 +31,7 @@ from curve_storage.mds.rescue.survivors import Assessor, Outcome
 from curve_storage.mds.rescue.volumes import VolumeRescue, find_volumes
 from curve_storage.mds.state.records import CopysetRecord, PendingRescue
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.topology.orders import Order, OrderKind
 from curve_storage.mds.view.builder import find_suspect_copysets
 
@@ -87,6 +88,7 @@ class RescueProcedure:
         is_restoring = tables.restore is not None
         if tables.lost:
             await self._choose_survivors()
+            await self._give_up_copysets()
         if is_restoring:
             await self._set_fenced(self._list_pending(is_fenced=True), is_fenced=False)
         elif unfenced := self._list_pending(is_fenced=False):
@@ -115,6 +117,27 @@ class RescueProcedure:
             await context.state.commit_in_batches(chosen)
         for record in chosen:
             context.on_event("copyset_rescue_started", {"copyset": (record.pool, record.id), "rescue": record.rescue})
+
+    async def _give_up_copysets(self) -> None:
+        """Give up the copysets that have no survivor."""
+        context = self._context
+        tables = context.tables
+        # After a restore, a disk that has yet to register may have a replica.
+        if context.clock.monotonic() - context.monitor.started < context.config.heartbeat.grace:
+            return
+        suspects = find_suspect_copysets(tables, context.monitor, context.clock.monotonic())
+        if due := [key async for key in cooperatively(sorted(suspects)) if self._has_no_survivor(key)]:
+            async with context.topology_lock:
+                await lost_copysets.give_up(
+                    context, [key async for key in cooperatively(due) if self._has_no_survivor(key)]
+                )
+
+    def _has_no_survivor(self, key: CopysetKey) -> bool:
+        context = self._context
+        assessor = Assessor(context.tables, context.monitor, context.tables.lost, context.clock.monotonic())
+        if key not in context.tables.copysets or not assessor.is_affected(key):
+            return False
+        return assessor.assess(key).outcome is Outcome.NO_SURVIVOR
 
     def _choose_survivor(self, key: CopysetKey) -> PendingRescue | None:
         """Return the rescue that a copyset needs and can begin now, if any."""

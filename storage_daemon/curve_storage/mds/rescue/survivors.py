@@ -67,6 +67,11 @@ class Assessor:
             return Assessment(Outcome.QUORUM)
         best = max(survivors, key=lambda member: (_position(survivors[member]), -member), default=0)
         members = {*record.members, *(survivors[best].voters + survivors[best].outgoing if best else ())}
+        # Giving up cannot be undone, and the record lags behind a move, so any disk of the pool might have a replica.
+        if not best:
+            place = self._tables.pools[record.pool].place
+            members.update(each.id for each in self._tables.chunkservers.values() if each.place == place)
+            members = {each for each in members if each in record.members or not self._is_reporting(each)}
         # A silent member may complete a quorum, or have more of the log.
         if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):
             return Assessment(Outcome.WAITING, awaited=awaited)

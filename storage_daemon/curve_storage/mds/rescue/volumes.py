@@ -108,7 +108,8 @@ class VolumeRescue:
     def _is_available(self, volume: int) -> bool:
         context = self._context
         now = context.clock.monotonic()
-        records = map(context.tables.copysets.get, context.tables.copysets_with_layers(volume))
+        keys = (key for key in context.tables.copysets_with_layers(volume) if key not in context.tables.lost_copysets)
+        records = map(context.tables.copysets.get, keys)
         return all(each is not None and context.monitor.is_available(each, now) for each in records)
 
     async def _try_to_repair(self, volume: int) -> None:

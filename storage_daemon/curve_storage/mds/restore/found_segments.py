@@ -36,10 +36,16 @@ class FoundSegment(NamedTuple):
     was_reallocated: bool
 
 
-def rebuild(volume: int, first_chunk: int, parts: Mapping[CopysetKey, SegmentPart], *, born: int) -> FoundSegment:
-    """Return the segment that consists of `parts`. Snapshots with a number below `born` do not include it."""
-    places = _locate(parts)
-    substitute = min(places.values())
+def rebuild(
+    volume: int, first_chunk: int, parts: Mapping[CopysetKey, SegmentPart], *, born: int, lost: Mapping[int, CopysetKey]
+) -> FoundSegment:
+    """Return the segment that consists of `parts`. Snapshots with a number below `born` do not include it.
+
+    `lost` has the chunks that an earlier record places in lost copysets, by position. They stay there unless found.
+    """
+    found = _locate(parts)
+    places = {**lost, **found}
+    substitute = min(found.values())
     pool, _ = substitute
     keys = (places.get(position, substitute) for position in range(CHUNKS_PER_SEGMENT))
     record = SegmentRecord(
@@ -53,7 +59,7 @@ def rebuild(volume: int, first_chunk: int, parts: Mapping[CopysetKey, SegmentPar
     return FoundSegment(
         record,
         has_all_chunks=len(places) == CHUNKS_PER_SEGMENT,
-        has_duplicates=sum(each.allocated.bit_count() for each in parts.values()) > len(places),
+        has_duplicates=sum(each.allocated.bit_count() for each in parts.values()) > len(found),
         was_reallocated=any(each.generations for each in parts.values()),
     )
 

@@ -196,16 +196,16 @@ def _has_usable_record(tables: Tables, part: SegmentPart, unanswered: set[Copyse
     # An earlier restore has recorded such a segment without all of its copysets, which may answer now.
     if part.first_chunk in restore_findings.incomplete_segments(tables, part.volume):
         return False
-    segment = _find_record(tables, part)
+    segment = find_record(tables, part.volume, part.first_chunk)
     if segment is None:
         return False
     return not unanswered or unanswered.isdisjoint((segment.pool, copyset) for copyset in segment.copyset_ids())
 
 
-def _find_record(tables: Tables, part: SegmentPart) -> SegmentRecord | None:
+def find_record(tables: Tables, volume: int, first_chunk: int) -> SegmentRecord | None:
     """Return the record of a segment that is either in its volume, or *held* for the volume's snapshots."""
-    present = tables.segments_of(part.volume).get(chunk_ids.index_of(part.first_chunk))
-    if present is not None and present.first_chunk == part.first_chunk:
+    present = tables.segments_of(volume).get(chunk_ids.index_of(first_chunk))
+    if present is not None and present.first_chunk == first_chunk:
         return present
-    held = tables.held.get(part.volume, {}).get(part.first_chunk)
+    held = tables.held.get(volume, {}).get(first_chunk)
     return None if held is None else held.segment

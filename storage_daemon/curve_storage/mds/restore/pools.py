@@ -30,7 +30,21 @@ def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     """Return the copysets that chunkservers report but that are missing from the restored metadata."""
     # `holders` has, for each copyset, the chunkservers that report a replica of it.
     reported = (key for key, chunkservers in monitor.holders.items() if chunkservers)
-    return sorted(key for key in reported if key not in tables.copysets and key[0] not in tables.deleted_pools)
+    unknown = (key for key in reported if key not in tables.copysets and key not in tables.lost_copysets)
+    return sorted(key for key in unknown if key[0] not in tables.deleted_pools)
+
+
+def lost_with_unknown_contents(tables: Tables) -> list[CopysetKey]:
+    """Return the lost copysets that may have had segments which the records lack, and so must count as skipped.
+
+    These were given up during this restore, or during an earlier one whose findings have not been accepted.
+    """
+    current = tables.restore.id if tables.restore is not None else None
+    return [
+        key
+        for key, lost in tables.lost_copysets.items()
+        if lost.restore_id is not None and (lost.restore_id == current or restore_findings.has_skipped(tables))
+    ]
 
 
 def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:

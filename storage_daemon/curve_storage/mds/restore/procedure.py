@@ -13,8 +13,8 @@ Writers continue meanwhile. They can only use segments that the inventory lists,
 restore. They are fenced only if that is uncertain, above all if copysets were skipped.
 
 A copyset or chunkserver is *skipped* if it does not answer and the administrator has chosen to continue without it.
-An administrator can also *abandon* a local pool that has lost a disk, which deletes it with its volumes, so that the
-restore need not wait for it. A *finding* is a record that an administrator must review after the restore.
+That includes a copyset that a rescue gives up during the restore, because it may have had segments that the backup
+lacks. A *finding* is a record that an administrator must review after the restore.
 """
 
 from __future__ import annotations
@@ -69,7 +69,6 @@ class RestoreProcedure:
         version_guard: MetadataVersionGuard,
         namespace: Namespace,
         allocations: ChunkAllocations,
-        abandonment_lock: asyncio.Lock,
         wait_for_leadership: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._wait_for_leadership = wait_for_leadership
@@ -78,7 +77,6 @@ class RestoreProcedure:
         self._version_guard = version_guard
         self._namespace = namespace
         self._allocations = allocations
-        self._abandonment_lock = abandonment_lock
         self.status = ""
         """What a running restore is doing or waiting for. It is empty if there is no restore."""
         self._inventory = ClusterInventory()
@@ -112,16 +110,9 @@ class RestoreProcedure:
 
     async def run_once(self) -> None:
         """Run all steps of the restore."""
-        context = self._context
         await self._await_chunkservers()
-        while True:
-            deleted = len(context.tables.deleted_pools)
-            self._inventory = await inventory.take_in_passes(self._ask_copysets)
-            async with self._abandonment_lock:
-                # If a pool was abandoned while the inventory was being taken, the inventory may still have its volumes
-                # and is taken again. The lock keeps further pools from being abandoned from here on.
-                if deleted == len(context.tables.deleted_pools):
-                    return await self._apply_inventory()
+        self._inventory = await inventory.take_in_passes(self._ask_copysets)
+        await self._apply_inventory()
 
     async def _apply_inventory(self) -> None:
         """Store the records that follow from the inventory, and end the restore."""
@@ -131,7 +122,13 @@ class RestoreProcedure:
         has_skipped = bool(self._silent) or any(pool not in meta_pools for pool, _ in self._skipped_copysets())
         self.status = "restoring the volumes"
         restorer = VolumeRestorer(
-            context, self._caller, self._version_guard, self._namespace, self._inventory, has_skipped=has_skipped
+            context,
+            self._caller,
+            self._version_guard,
+            self._namespace,
+            self._inventory,
+            has_skipped=has_skipped,
+            is_only_local=self._has_skipped_only_local(),
         )
         restored = await restorer.read_facts()
         # The counters come first, because restoring a volume can itself issue IDs, such as those of directories.
@@ -196,7 +193,7 @@ class RestoreProcedure:
             self.status = (
                 f"waiting for chunkservers {_ids(self._silent)}, which may hold copysets that were added after the "
                 "backup. Start them. If they are permanently lost or were retired: curve metadata restore --in-place "
-                f"--skip-unreachable{self._context.suggest_abandoning()}"
+                f"--skip-unreachable{self._context.suggest_rescue()}"
             )
             await asyncio.sleep(_POLL_INTERVAL)
 
@@ -208,13 +205,13 @@ class RestoreProcedure:
         self.status = (
             f"waiting for the inventory of copysets {list_copysets(sorted(copysets))} ({copysets[min(copysets)]}). "
             "Start their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
-            f"--skip-unreachable{self._context.suggest_abandoning()}"
+            f"--skip-unreachable{self._context.suggest_rescue()}"
         )
         await asyncio.sleep(_POLL_INTERVAL)
 
     async def _ask_copysets(self, cluster_inventory: ClusterInventory) -> None:
         """Fill in the inventory from all copysets. Wait for those that do not answer, unless they are to be skipped."""
-        keys = sorted(self._context.tables.copysets)
+        keys = sorted({*self._context.tables.copysets, *pools.lost_with_unknown_contents(self._context.tables)})
         while True:
             await inventory.collect(self._context.tables, self._caller, keys, cluster_inventory)
             keys = sorted(cluster_inventory.unreached.keys() & self._context.tables.copysets.keys())
@@ -224,6 +221,15 @@ class RestoreProcedure:
 
     def _skipped_copysets(self) -> list[CopysetKey]:
         return sorted({*self._inventory.unreached, *pools.unrecorded(self._context.tables, self._context.monitor)})
+
+    def _has_skipped_only_local(self) -> bool:
+        """Return whether all skipped copysets and chunkservers are known to be in local pools."""
+        tables = self._context.tables
+        skipped = (
+            *(tables.pools.get(pool) for pool, _ in self._skipped_copysets()),
+            *map(tables.chunkservers.get, self._silent),
+        )
+        return all(each is not None and each.is_local for each in skipped)
 
     async def _raise_level(self) -> None:
         """Raise the restored feature level to the one that the copysets have already reached."""

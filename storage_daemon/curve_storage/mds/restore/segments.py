@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from curve_storage.mds.restore import found_segments
 from curve_storage.mds.restore.found_segments import FoundSegment
-from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.restore.inventory import VolumeTraces, find_record
 from curve_storage.mds.restore.segment_assignment import SegmentAssigner, serial_of
 from curve_storage.mds.restore.snapshot_ranges import SnapshotRanges
 from curve_storage.mds.state.records import (
@@ -77,7 +77,7 @@ class SegmentLayout:
         self._traces = traces
         self._has_skipped = has_skipped
         self._restored_serial = restored_serial
-        self._assigner = SegmentAssigner(facts.entry, self._snapshots, traces, unreached)
+        self._assigner = SegmentAssigner(facts.entry, self._snapshots, traces, {*unreached, *tables.lost_copysets})
         # The first chunks of all segments that a copyset has reported, with or without data.
         self._reported = traces.has_data.keys()
         # By index: the backup's held segments, and the first chunks of the segments without a trusted record.
@@ -152,8 +152,11 @@ class SegmentLayout:
         if self._has_skipped:
             return segments
         # All copysets have answered, so a segment that none has reported does not exist. This happens if the backup is
-        # newer than the disks, because all machines were reverted to snapshots.
-        return [each for each in segments if each.first_chunk in self._reported]
+        # newer than the disks, because all machines were reverted to snapshots. A lost copyset reports nothing, but its
+        # segments must stay, or they would read as zeros.
+        return [
+            each for each in segments if each.first_chunk in self._reported or self._find_lost_chunks(each.first_chunk)
+        ]
 
     def _add_changes(self, *, old: list[EtcdRecord], new: list[EtcdRecord]) -> None:
         new_keys = {each.key for each in new}
@@ -164,8 +167,17 @@ class SegmentLayout:
         """Build the record of a found segment from the parts that its copysets have reported."""
         # All snapshots have lower numbers than the volume's `sn`, so the segment starts out in none of them.
         parts = self._traces.found[first_chunk]
-        found = found_segments.rebuild(self._entry.id, first_chunk, parts, born=self._entry.sn)
+        lost = self._find_lost_chunks(first_chunk)
+        found = found_segments.rebuild(self._entry.id, first_chunk, parts, born=self._entry.sn, lost=lost)
         return found._replace(record=self._with_birth(found.record))
+
+    def _find_lost_chunks(self, first_chunk: int) -> dict[int, CopysetKey]:
+        """Return the lost copysets that the backup's record of a segment names, by the position of the chunk."""
+        tables = self._tables
+        if not tables.lost_copysets or (record := find_record(tables, self._entry.id, first_chunk)) is None:
+            return {}
+        keys = ((record.pool, copyset) for copyset in record.copyset_ids())
+        return {position: key for position, key in enumerate(keys) if key in tables.lost_copysets}
 
     def _is_failed_allocation(self, found: FoundSegment) -> bool:
         """Return whether a segment was never completely allocated, so that no client can have been told of it."""

@@ -43,6 +43,7 @@ from curve_storage.mds.topology.metadata_version import MetadataVersionGuard
 from curve_storage.mds.volumes import chunk_ids, paths
 from curve_storage.mds.volumes.facts import VolumeFacts, digest_of
 from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.model.pool_names import is_local_pool
 from curve_storage.units import SEGMENT_SIZE
 
 _RecordT = TypeVar("_RecordT", EntryRecord, FilesystemRecord)
@@ -50,7 +51,10 @@ _CONCURRENT_VOLUMES = 8
 
 
 class VolumeRestorer:
-    """Restores the volumes of one inventory. `has_skipped` tells that facts and segments may be missing from it."""
+    """Restores the volumes of one inventory. `has_skipped` tells that facts and segments may be missing from it.
+
+    With `is_only_local`, all that was skipped is in local pools, so the writers of other volumes can continue.
+    """
 
     def __init__(
         self,
@@ -61,12 +65,14 @@ class VolumeRestorer:
         inventory: ClusterInventory,
         *,
         has_skipped: bool,
+        is_only_local: bool = False,
     ) -> None:
         self._context = context
         self._caller = caller
         self._version_guard = version_guard
         self._namespace = namespace
         self._inventory = inventory
+        self._is_only_local = is_only_local
         self._has_skipped = has_skipped
 
     async def read_facts(self) -> dict[int, VolumeFacts]:
@@ -187,7 +193,8 @@ class VolumeRestorer:
         # The copysets of found segments get the epoch even if it does not change. Such a segment may be left from a
         # failed allocation, which the MDS never recorded, so that it has not sent the later epochs there.
         copysets = {key for parts in traces.found.values() for key in parts}
-        if self._has_skipped or is_ambiguous or traces.epoch > entry.epoch:
+        may_lack_segments = self._has_skipped and (is_local_pool(entry.pool) or not self._is_only_local)
+        if may_lack_segments or is_ambiguous or traces.epoch > entry.epoch:
             entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
             # A new epoch must reach every copyset that has a segment of the volume or of its snapshots (*layers*).
             copysets.update(context.tables.copysets_with_layers(entry.id))

@@ -31,6 +31,7 @@ from curve_storage.mds.state.records import (
     SnapshotRecord,
 )
 from curve_storage.mds.view.ledger import tenant_of
+from curve_storage.mds.view.lost_data import check_not_lost
 from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -171,9 +172,9 @@ class Clones:
         """Reserve the space of a clone on its source's disks, or raise FullCopyRequired."""
         tables = self._tables
         admission.check_chain(tables, source, path)
-        needed = admission.bytes_by_disk(
-            tables, tables.segments_at(source.id, sn) if sn else tables.segments_of(source.id)
-        )
+        segments = tables.segments_at(source.id, sn) if sn else tables.segments_of(source.id)
+        check_not_lost(tables, segments, source.id, "create the clone")
+        needed = admission.bytes_by_disk(tables, segments)
         admission.check_disks(
             self._context, self._pools, source, needed, self._pending_clones.reserved_bytes.values(), path
         )

@@ -33,6 +33,7 @@ from curve_storage.mds.state.records import (
     SnapshotRecord,
 )
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.lost_data import with_successors
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
@@ -148,13 +149,14 @@ class PendingClones:
     ) -> list[EtcdRecord]:
         """Return the missing records of these segments, in an order in which any prefix can be committed.
 
-        In a rollback, a segment that the snapshot lacks is replaced by an empty one in the same copysets.
+        In a rollback, a segment that the snapshot lacks is replaced by an empty one in the same copysets, or in their
+        successors if they are lost.
         """
         present = self._tables.segments_of(volume)
         born = chunk_ids.sn_of_clone(pending.serial)
         records: list[EtcdRecord] = []
         for index in indices:
-            template = sources.get(index) or present[index]
+            template = sources.get(index) or with_successors(self._tables, present[index])
             first = chunk_ids.first_chunk(pending.serial, index)
             if (old := present.get(index)) is not None:
                 # Skip a segment that an earlier attempt has replaced. Any other is recorded as held before it is

@@ -35,6 +35,7 @@ from curve_storage.mds.snapshots.taking import SnapshotTaker
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CLONING, EntryRecord, SnapshotRecord
 from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.view.lost_data import has_lost_data
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -203,6 +204,8 @@ class Snapshots:
         """Return why a snapshot of a volume would time out, and so hold up those of others, or an empty string."""
         if entry.status == CLONING:
             return "it is still being cloned or rolled back"
+        if has_lost_data(self._tables, entry.id):
+            return "some of its data was only on lost disks"
         monitor = self._context.monitor
         now = self._context.clock.monotonic()
         copysets = (self._tables.copysets.get(key) for key in self._tables.copysets_with_layers(entry.id))

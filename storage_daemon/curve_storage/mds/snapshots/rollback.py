@@ -19,6 +19,7 @@ from curve_storage.mds.state.records import (
     EntryRecord,
     SnapshotRecord,
 )
+from curve_storage.mds.view.lost_data import check_not_lost
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import ReplicationHolder, describe_holder
@@ -63,6 +64,7 @@ class Rollbacks:
                 entry = self._namespace.find_complete_volume(volume)
                 snapshot = self._snapshots.find(path="", entry_id=volume, sn=sn)
                 self._check_may_roll_back(entry, holder)
+                check_not_lost(self._tables, self._tables.segments_at(volume, sn), volume, "roll back the volume")
                 await self._commit(entry, snapshot, request_id)
         await self._pending_clones.complete(volume, timeout)
         return self._find_volume(volume)

@@ -35,6 +35,7 @@ from curve_storage.errors import (
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.health_checks.reason import join_truncated
 from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
+from curve_storage.mds.view.lost_data import check_not_lost
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.cuts import Cut, Cuts
 from curve_storage.mds.volumes.facts import FactRecorder
@@ -74,6 +75,8 @@ class SnapshotTaker:
         reason why it cannot get a snapshot.
         """
         context = self._context
+        for draft in drafts:
+            check_not_lost(self._tables, self._tables.segments_of(draft.volume), draft.volume, "take the snapshot")
         # A segment that is allocated from now on has a higher serial number in its chunk IDs. A restore of the metadata
         # uses this to tell which segments the snapshots include.
         end_serial = await chunk_ids.reserve(context)

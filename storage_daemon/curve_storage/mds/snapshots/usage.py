@@ -146,7 +146,9 @@ class SpaceMeter:
         self._unrecorded = dict(tables.entries)
         totals: defaultdict[int, VolumeUsage] = defaultdict(VolumeUsage)
         silent: set[CopysetKey] = set()
-        async for keys in batches(list(tables.chunks_in), _CONCURRENT_COPYSETS):
+        async for keys in batches(
+            [key for key in tables.chunks_in if key not in tables.lost_copysets], _CONCURRENT_COPYSETS
+        ):
             replies = await gather_all([self._ask(key) for key in keys])
             for key, reply in zip(keys, replies, strict=True):
                 if reply is None:

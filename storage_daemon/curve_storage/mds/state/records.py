@@ -464,7 +464,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         kind: The kind of that pool, BLOCK or META.
         kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
             itself is recognized; see `topology.disk_rollback`.
-        may_return: It was retired only because it seemed to be lost with its local pool, and is used again if it works.
+        may_return: Unused.
         process: Its number among the processes of its disk.
         first_process_id: The ID of the first of those, or 0 if it is the first.
         name: The daemon's configured name. An empty disk in the place of this one registers with the same.
@@ -533,7 +533,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         scatter_width: The lowest scatter width among its chunkservers when it was created. A chunkserver's scatter
             width is the number of others with which it shares a copyset.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
-        abandoned: It is being deleted together with its volumes; see `pool_abandonment`.
+        abandoned: Unused.
         zones: The number of zones that each of its copysets must span.
         requested_scatter: The scatter width that was asked for, or 0.
         deleting: Its deletion has begun, and nothing new is placed in it.
@@ -600,6 +600,25 @@ class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
     @property
     def key(self) -> str:
         return f"{PREFIX}copyset/{self.pool:08x}/{self.id:08x}"
+
+
+class LostCopysetRecord(EtcdRecord, frozen=True, kw_only=True):
+    """What remains of a copyset that had no surviving replica, until its pool is deleted. See `lost_copysets`.
+
+    Attributes:
+        successor: The ID of the empty copyset that has taken its place in the pool, or 0 if there is none yet.
+        restore_id: The restore of the metadata during which it was given up, if any. It may then have had segments that
+            the records lack.
+    """
+
+    pool: int
+    id: int
+    successor: int = 0
+    restore_id: int | None = None
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}lost/{self.pool:08x}/{self.id:08x}"
 
 
 # ---- File systems
@@ -791,6 +810,7 @@ TABLES: dict[str, type[EtcdRecord]] = {
     "chunkserver": ChunkServerRecord,
     "pool": PoolRecord,
     "copyset": CopysetRecord,
+    "lost": LostCopysetRecord,
     "filesystem": FilesystemRecord,
     "mount": MountRecord,
     "counter": CounterRecord,

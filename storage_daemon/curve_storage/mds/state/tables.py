@@ -29,6 +29,7 @@ from curve_storage.mds.state.records import (
     HeldSegmentRecord,
     HomeRecord,
     LevelRecord,
+    LostCopysetRecord,
     MountRecord,
     PoolRecord,
     RestoreRecord,
@@ -119,6 +120,8 @@ class Tables:
     # ---- Copysets
 
     copysets: dict[CopysetKey, CopysetRecord] = field(default_factory=dict)
+    # The copysets that had no surviving replica. They are in none of the other tables, but segments may name them.
+    lost_copysets: dict[CopysetKey, LostCopysetRecord] = field(default_factory=dict)
     # The copysets of each chunkserver.
     copysets_of: dict[int, set[CopysetKey]] = field(default_factory=dict)
     # The copysets of each pool, as an ordered set.
@@ -192,6 +195,8 @@ class Tables:
                 return self.chunkservers.get(number(chunkserver))
             case ["copyset", pool, copyset]:
                 return self.copysets.get((number(pool), number(copyset)))
+            case ["lost", pool, copyset]:
+                return self.lost_copysets.get((number(pool), number(copyset)))
             case ["filesystem", filesystem]:
                 return self.filesystems.get(number(filesystem))
             case ["mount", mount]:
@@ -247,6 +252,8 @@ class Tables:
                 self._pool_ids[record.name] = record.id
                 for key in self.pool_copysets.get(record.id, ()):
                     self._check_members(key, record)
+            case LostCopysetRecord():
+                self.lost_copysets[record.pool, record.id] = record
             case FilesystemRecord():
                 self.filesystems[record.id] = record
             case MountRecord():
@@ -360,6 +367,8 @@ class Tables:
                 self.zone_violations.discard(key)
                 self.unestablished.discard(key)
                 self.rescuing.discard(key)
+            case LostCopysetRecord():
+                del self.lost_copysets[record.pool, record.id]
             case FilesystemRecord():
                 del self.filesystems[record.id]
             case MountRecord():

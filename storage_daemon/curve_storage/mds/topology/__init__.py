@@ -4,8 +4,8 @@ The hierarchy is pool → zone → server → chunkserver (one per disk). A pool
 groups of its chunkservers. Metaservers are managed in the same way, in pools of their own kind.
 
 `registry` registers chunkservers, and `admin_state` drains and retires them. `pool_creation` creates pools, using
-`placement`. `pool_growth` adds copysets to them, and `pool_deletion` removes them. `pool_abandonment` deletes a local
-pool that has lost a disk, with its volumes.
+`placement`. `pool_growth` adds copysets to them, and `pool_deletion` removes them. `lost_copysets` gives up the
+copysets that have no surviving replica.
 
 `heartbeat` records reports and replies with `orders`, such as to create a replica.
 The membership of a copyset is decided by its Raft group, and the record in etcd follows what the group's leader

@@ -6,17 +6,14 @@ The administrative state of a disk is `ChunkServerRecord.admin`:
     READWRITE  PENDING    An administrator drains it, or it has failed repeatedly.
     PENDING    READWRITE  An administrator activates it.
     either     RETIRED    It has no replicas, and none is being moved to it.
-    RETIRED    READWRITE  It was retired only because its local pool was abandoned, and it works again.
 
-Apart from the last row, retirement is permanent. To *abandon* a local pool is to delete it with its volumes, because
-its disk is lost.
+Retirement is permanent.
 
 If several processes serve a disk, each change applies to all of them in one transaction.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
@@ -31,7 +28,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import relocation
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord
 from curve_storage.mds.topology import pending_moves
-from curve_storage.mds.topology.registry import check_fits_pool, with_state_of_disk
+from curve_storage.mds.topology.registry import with_state_of_disk
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_view
 from curve_storage.mds.view.reports import ServerReport
@@ -116,7 +113,7 @@ class AdminStates:
             raise FailedPrecondition(
                 f"cannot drain chunkserver {record.id}: it is out of service, and has the only replica of its data",
                 where=record.address,
-                todo=f"Start it. If its disk is permanently lost: curve pool abandon {shell_word(record.pool)}",
+                todo=f"Start it. If its disk is permanently lost: curve rescue {shell_word(record.disk_id)}",
             )
         # Running moves (`steps`) and the limit on concurrent copies (`per_node`) only delay a drain, and are ignored.
         view = build_view(context.tables, context.monitor, steps={}, now=now, per_node=1)
@@ -196,16 +193,3 @@ class AdminStates:
         self._context.on_event(
             event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)}
         )
-
-    async def readmit(self, chunkserver: int) -> ChunkServerRecord:
-        """Reactivate a chunkserver that was retired when its local pool was abandoned, and whose disk works again.
-
-        It stays retired if a pool of that name is on another machine by now. Return its current record.
-        """
-        async with self._context.topology_lock:
-            record = self._context.tables.chunkservers[chunkserver]
-            with suppress(FailedPrecondition):
-                check_fits_pool(self._context.tables, record)
-                await self._context.state.commit(msgspec.structs.replace(record, admin=READWRITE, may_return=False))
-                self._context.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": READWRITE})
-            return self._context.tables.chunkservers[chunkserver]

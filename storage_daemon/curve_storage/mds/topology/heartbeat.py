@@ -128,8 +128,6 @@ class HeartbeatHandler:
         # Metadata from a backup can predate a rescue, which the other disks remember.
         if forgotten := beat.lost - context.tables.lost:
             await self._rescue.declare_lost(forgotten)
-        if record.may_return and full and self._works_again(beat, keys):
-            record = await self._admin_states.readmit(chunkserver)
         await memberships.store_reported(context, chunkserver, keys)
         reply = HeartbeatResult(
             want_full=not state.has_full_report,
@@ -160,17 +158,6 @@ class HeartbeatHandler:
         is_failure_report = beat.disk is DiskState.ERROR and not has_mark
         self._version_guard.check_mark(chunkserver, mark, witness=not is_failure_report)
         return record
-
-    def _works_again(self, beat: ServerReport, replicas: list[CopysetKey]) -> bool:
-        """Return whether a disk that was given up as lost (`may_return`) has proved that it works.
-
-        An administrator gives up such a disk by deleting its local pool. If the disk returns, it is ordered to delete
-        its replicas of that pool, and doing so is the proof.
-        """
-        tables = self._context.tables
-        # `deleting` is set when the deletion of a pool begins, and stays set in `deleted_pools`.
-        deleted = {pool.id for pool in (*tables.pools.values(), *tables.deleted_pools.values()) if pool.deleting}
-        return beat.disk is not DiskState.ERROR and deleted.isdisjoint(pool_id for pool_id, _ in replicas)
 
     def _count_servers(self) -> int:
         return len({each.server for each in self._context.tables.chunkservers.values() if each.admin != RETIRED})

@@ -26,8 +26,9 @@ from curve_storage.mds.view.reports import ReplicaReport
 class OrderKind(Enum):
     """What a chunkserver is ordered to do with a copyset. The values match `CopysetOrder.Kind` in mds.proto.
 
-    REMOVE_REPLICA deletes the local replica of a former member, and DELETE_COPYSET that of a deleted pool. The `_PEER`
-    orders change the membership, and go to the leader. RESCUE makes a replica the only voter; see `mds.rescue`.
+    REMOVE_REPLICA deletes the local replica of a former member, and DELETE_COPYSET that of a deleted pool or a lost
+    copyset. The `_PEER` orders change the membership, and go to the leader. RESCUE makes a replica the only voter; see
+    `mds.rescue`.
     """
 
     CREATE = 0
@@ -116,7 +117,7 @@ class OrderPlanner:
         for key in reported.keys() - assigned:
             pool_id, _ = key
             unassigned = context.tables.copysets.get(key)
-            if pool_id in context.tables.deleted_pools:
+            if pool_id in context.tables.deleted_pools or self._is_remnant(chunkserver, key, reported[key]):
                 yield Order(OrderKind.DELETE_COPYSET, key, reported[key].epoch)
             elif unassigned is not None and self._is_stale_replica(chunkserver, reported[key], unassigned):
                 yield Order(OrderKind.REMOVE_REPLICA, key, reported[key].epoch)
@@ -154,6 +155,14 @@ class OrderPlanner:
             return True
         holders = context.monitor.holders.get(key, ())
         return any(context.monitor.servers[each].replicas[key].epoch > 1 for each in holders)
+
+    def _is_remnant(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> bool:
+        """Return whether a replica belongs to a lost copyset, and is corrupt or was never completed.
+
+        An intact one of which the MDS had not known is the last copy of its data, and is never deleted.
+        """
+        is_voter = chunkserver in replica.voters or chunkserver in replica.outgoing
+        return key in self._context.tables.lost_copysets and (replica.corrupt or not is_voter)
 
     def _is_stale_replica(self, chunkserver: int, replica: ReplicaReport, record: CopysetRecord) -> bool:
         """Return whether a replica has been removed from its copyset and can safely be deleted.

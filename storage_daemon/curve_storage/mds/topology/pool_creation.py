@@ -153,7 +153,8 @@ class PoolCreation:
 
     async def _store_copysets(self, pool: PoolRecord, plan: placement.Placement) -> PoolRecord:
         """Store the planned copysets that do not exist yet, and mark the pool as complete."""
-        present = {copyset for pool_id, copyset in self._context.tables.copysets if pool_id == pool.id}
+        tables = self._context.tables
+        present = {copyset for pool_id, copyset in (*tables.copysets, *tables.lost_copysets) if pool_id == pool.id}
         missing = [
             CopysetRecord(pool=pool.id, id=number, members=members)
             for number, members in enumerate(plan.copysets, start=1)
@@ -199,7 +200,7 @@ def _check_existing(pool: PoolRecord, request: _PoolRequest) -> None:
         raise FailedPrecondition(
             "the pool is being deleted",
             where=pool.name,
-            todo=f"Finish that first: curve pool {'abandon' if pool.abandoned else 'delete'} {shell_word(pool.name)}",
+            todo=f"Finish that first: curve pool delete {shell_word(pool.name)}",
         )
     differs = [
         f"{what} {have}, not {want}"

@@ -48,7 +48,7 @@ class PoolDeletion:
             with self._pools.closing(pool.id):
                 pool = replace(pool, complete=False, deleting=True)
                 await context.state.commit(pool)
-            await finish_deletion(context, pool)
+            await _finish_deletion(context, pool)
 
     def _check_empty(self, pool: PoolRecord) -> None:
         """Raise InUse or FailedPrecondition unless it is certain that the pool holds no data."""
@@ -73,7 +73,7 @@ class PoolDeletion:
                 f"cannot delete the pool: it has {len(volumes)} volume(s), such as "
                 f"{volumes[0].original_path or tables.path(volumes[0])}",
                 where=where,
-                todo=f"If its disk is permanently lost: curve pool abandon {shell_word(pool.name)}"
+                todo="Bring its disk back, or declare it lost with `curve rescue`. Then delete its volumes"
                 if context.describe_local_losses(pool)
                 else "Delete its volumes and their snapshots first, and empty the trash: curve volume purge",
             )
@@ -100,7 +100,7 @@ class PoolDeletion:
             )
 
 
-async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
+async def _finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
     """Delete the copysets of a pool that is being deleted, and keep the pool's record only as a tombstone.
 
     The caller must hold the topology lock.
@@ -111,5 +111,8 @@ async def finish_deletion(context: MdsContext, pool: PoolRecord) -> None:
         batch = keys[start : start + MAX_CHANGES]
         await context.state.commit(delete=[tables.copysets[key] for key in batch])
         context.operations.cancel(batch, "the pool was deleted", context.clock.monotonic())
+    lost = [each for each in tables.lost_copysets.values() if each.pool == pool.id]
+    for start in range(0, len(lost), MAX_CHANGES):
+        await context.state.commit(delete=lost[start : start + MAX_CHANGES])
     await context.state.commit(replace(pool, copysets=0, deleted=True))
     context.on_event("pool_deleted", {"pool": pool.name, "id": pool.id})

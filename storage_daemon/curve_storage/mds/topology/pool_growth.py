@@ -9,6 +9,8 @@ with each other.
 Each transaction stores some copysets together with the pool's new count. What is still missing follows from the records
 alone, so another MDS simply continues.
 
+A copyset that had no surviving replica gets a *successor* in the same way, even in a pool that does not grow.
+
 A disk's *load* is its number of copysets, and its *share* is the part of the pool's data that it should hold.
 """
 
@@ -23,7 +25,7 @@ from msgspec.structs import replace
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance
-from curve_storage.mds.state.records import BLOCK, CopysetRecord, Place, PoolRecord
+from curve_storage.mds.state.records import BLOCK, CopysetRecord, LostCopysetRecord, Place, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import placement
@@ -85,17 +87,43 @@ class PoolGrowth:
         self._first_election_due = {key: due for key, due in self._first_election_due.items() if due > now}
         # During a restore of the metadata, the records may still lack copysets that exist. Growth has no switch of its
         # own, and is turned off together with the balancing of copysets.
-        if tables.restore is not None or not context.scheduler_enabled(copyset_balance.NAME):
+        if tables.restore is not None:
             return 0
+        may_grow = context.scheduler_enabled(copyset_balance.NAME)
+        unreplaced: dict[int, list[LostCopysetRecord]] = {}
+        for lost in tables.lost_copysets.values():
+            if not lost.successor:
+                unreplaced.setdefault(lost.pool, []).append(lost)
         disks: dict[Place, list[int]] = {}
         for each in tables.chunkservers.values():
             if each.admin == READWRITE:
                 disks.setdefault(each.place, []).append(each.id)
         added = 0
         for pool in list(tables.pools.values()):
-            if pool.grows:
+            if pool.id in unreplaced:
+                added += await self._add_successors(pool, disks.get(pool.place, []), unreplaced[pool.id])
+            elif pool.grows and may_grow:
                 added += await self._grow(pool, disks.get(pool.place, []))
         return added
+
+    async def _add_successors(self, pool: PoolRecord, disk_ids: list[int], lost: list[LostCopysetRecord]) -> int:
+        """Add an empty copyset for each lost one if the pool's active disks allow that, and return their number."""
+        context = self._context
+        now = context.clock.monotonic()
+        active = [build_chunkserver_view(context.tables, context.monitor, each, now) for each in disk_ids]
+        usable = [disk for disk in active if disk.online and disk.warmed_up and disk.writable and not disk.draining]
+        usable = [disk for disk in usable if not may_be_mount_point(context.tables, context.monitor, disk.id, now)]
+        if not self._pools.is_open(pool) or not _can_spread_replicas(pool, usable, active):
+            return 0
+        return await self._store(pool, await self._plan(pool, usable, min(len(lost), _MAX_ADDED)), predecessors=lost)
+
+    async def _plan(self, pool: PoolRecord, disks: list[ChunkServerView], count: int) -> list[tuple[int, ...]]:
+        """Choose the members of `count` new copysets."""
+        candidates = as_candidates(disks, pool.replicas, pool.zones)
+        plan = await asyncio.to_thread(
+            placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=self._context.rng
+        )
+        return plan.copysets
 
     async def _grow(self, pool: PoolRecord, disk_ids: list[int]) -> int:
         """Add copysets to one pool, and return their number. `disk_ids` are its active disks."""
@@ -122,11 +150,7 @@ class PoolGrowth:
         count = min(self._count_missing(pool, len(serving)), allowed, _MAX_ADDED)
         if count <= 0:
             return 0
-        candidates = as_candidates(usable, pool.replicas, pool.zones)
-        plan = await asyncio.to_thread(
-            placement.generate, candidates, replicas=pool.replicas, zones=pool.zones, count=count, rng=context.rng
-        )
-        added = await self._store(pool, _within_load(plan.copysets, load, max_load))
+        added = await self._store(pool, _within_load(await self._plan(pool, usable, count), load, max_load))
         if added:
             context.on_event("pool_grown", {"pool": pool.name, "added": added, "copysets": pool.copysets + added})
         return added
@@ -138,14 +162,22 @@ class PoolGrowth:
         wanted = placement.copyset_count(disk_count, pool.replicas, per_disk, pool.requested_scatter)
         return min(wanted, MAX_COPYSETS) - pool.copysets
 
-    async def _store(self, pool: PoolRecord, planned: list[tuple[int, ...]]) -> int:
-        """Store the planned copysets and return their number. Stop early if the pool or a member has changed."""
+    async def _store(
+        self, pool: PoolRecord, planned: list[tuple[int, ...]], predecessors: Sequence[LostCopysetRecord] = ()
+    ) -> int:
+        """Store the planned copysets and return their number. Stop early if the pool or a member has changed.
+
+        With `predecessors`, they take the places of these lost copysets, which the pool's count still includes.
+        """
         context = self._context
         tables = context.tables
         added = 0
         number = _first_id(context, pool)
-        # One change of each transaction is needed for the pool's record.
-        while batch := planned[added : added + MAX_CHANGES - 1]:
+        # `holders` has the copysets that disks report, which may include some that have no record.
+        taken = tables.copysets, tables.lost_copysets, context.monitor.holders
+        # Each transaction also stores either the pool's record, or the predecessor of each copyset.
+        batch_size = MAX_CHANGES // 2 if predecessors else MAX_CHANGES - 1
+        while batch := planned[added : added + batch_size]:
             async with context.topology_lock:
                 members = [tables.chunkservers[member] for each in batch for member in each]
                 all_usable = all(member.admin == READWRITE and member.place == pool.place for member in members)
@@ -153,13 +185,16 @@ class PoolGrowth:
                     break
                 records = []
                 for each in batch:
-                    # `holders` has the copysets that disks report, which may include some that have no record.
-                    while (pool.id, number) in tables.copysets or (pool.id, number) in context.monitor.holders:
+                    while any((pool.id, number) in table for table in taken):
                         number += 1
                     records.append(CopysetRecord(pool=pool.id, id=number, members=each))
                     number += 1
-                pool = replace(pool, copysets=pool.copysets + len(records))
-                await context.state.commit(*records, pool)
+                if predecessors:
+                    pairs = zip(predecessors[added:], records, strict=False)
+                    await context.state.commit(*records, *(replace(old, successor=new.id) for old, new in pairs))
+                else:
+                    pool = replace(pool, copysets=pool.copysets + len(records))
+                    await context.state.commit(*records, pool)
             due = context.clock.monotonic() + context.config.heartbeat.grace
             self._first_election_due.update({(pool.id, record.id): due for record in records})
             added += len(records)

@@ -278,8 +278,7 @@ class TopologyRegistry:
             self.authenticate(record.id, registration.secret)
         elif record.confirmed:
             raise self._wrong_secret(record)
-        # `may_return` marks a disk that was retired only because it seemed to be lost together with its local pool.
-        if record.admin == RETIRED and not record.may_return:
+        if record.admin == RETIRED:
             raise FailedPrecondition(
                 f"chunkserver {record.id} was retired",
                 where=registration.address,

@@ -83,15 +83,22 @@ def describe_pool_losses(tables: Tables, monitor: ClusterMonitor, pool: PoolReco
     return ", and ".join(sorted({loss for key in keys if (loss := describe_loss(tables, monitor, key, now))}))
 
 
-def suggest_abandoning(tables: Tables, monitor: ClusterMonitor, now: float) -> str:
-    """Return advice to run `curve pool abandon` if a local pool has lost a disk, and otherwise "".
+def list_missing_disks(tables: Tables, monitor: ClusterMonitor, pool: PoolRecord, now: float) -> list[int]:
+    """Return the disks of a local pool that are down, have failed, or have a corrupt or missing replica."""
+    missing = set[int]()
+    for key in tables.pool_copysets.get(pool.id, ()) if pool.is_local else ():
+        record = replace(tables.copysets[key], members=_find_voters(monitor, tables.copysets[key]))
+        missing.update(each for each in record.members if describe_failure(monitor, each, now))
+        missing.update(monitor.lost(record, now))
+    return sorted(set(map(tables.disk_of, missing)))
+
+
+def suggest_rescue(tables: Tables, monitor: ClusterMonitor, now: float) -> str:
+    """Return advice to run `curve rescue` if a local pool has lost a disk, and otherwise "".
 
     It is appended to messages about operations that wait for all disks.
     """
     for pool in tables.pools.values():
-        if describe_pool_losses(tables, monitor, pool, now):
-            return (
-                ". If a local disk is permanently lost, give up its volumes first: curve pool abandon "
-                f"{shell_word(pool.name)}"
-            )
+        if disks := list_missing_disks(tables, monitor, pool, now):
+            return f". If a local disk is permanently lost, give up its data first: curve rescue {shell_word(disks[0])}"
     return ""

@@ -9,12 +9,14 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import groupby
 
 import msgspec
 
 from curve_storage.aio.pacing import Turnstile, batches
 from curve_storage.aio.tasks import gather_all
+from curve_storage.errors import DataLost
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord, unpack_ids
 from curve_storage.mds.state.tables import CopysetKey
@@ -61,7 +63,9 @@ class ChunkAllocations:
             await self._turnstile.wait()
             pairs = [(chunk, volume) for chunk in chunks[start : start + _MAX_CHUNKS_PER_REQUEST]]
             meta = msgspec.msgpack.encode({"group": group_id(*key), "chunks": pairs, **options})
-            await self._caller.request(key, MessageType.ALLOCATE, meta, timeout)
+            # A chunk in a lost copyset cannot be used, but an interrupted clone of it must still finish.
+            with suppress(DataLost):
+                await self._caller.request(key, MessageType.ALLOCATE, meta, timeout)
 
 
 async def chunks_by_copyset(segments: Iterable[SegmentRecord | FreedSegmentRecord]) -> dict[CopysetKey, array[int]]:

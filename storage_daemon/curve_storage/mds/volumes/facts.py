@@ -107,8 +107,8 @@ class FactRecorder:
         # the start of a send until a home confirms it: a request that timed out may still have been committed, so even
         # a return to the previous facts must be sent.
         self._recorded: dict[int, bytes] = {}
-        # The number of deleted pools when all volumes were last examined, or None before the first time.
-        self._deleted_pools: int | None = None
+        # The result of `_count_home_changes` when all volumes were last examined, or None before the first time.
+        self._home_changes: tuple[int, int] | None = None
         # The removed volumes whose facts are still in a home.
         self._removed: set[int] = set()
 
@@ -194,16 +194,21 @@ class FactRecorder:
     def _needs_full_scan(self) -> bool:
         """Return whether volumes that are not queued may have outdated facts."""
         tables = self._tables
-        # This is so in a leader's first run, and after the deletion of a pool, which takes homes with it.
-        if self._deleted_pools != len(tables.deleted_pools):
+        # This is so in a leader's first run, and after homes have been deleted with their pool or lost.
+        if self._home_changes != self._count_home_changes():
             return True
         # A directory is part of the paths of many volumes.
         return any(each in tables.entries and tables.entries[each].directory for each in tables.changed_facts)
 
+    def _count_home_changes(self) -> tuple[int, int]:
+        """Return numbers that change when a pool is deleted, and when a copyset is lost or gets its successor."""
+        lost = self._tables.lost_copysets.values()
+        return len(self._tables.deleted_pools), len(lost) + sum(bool(each.successor) for each in lost)
+
     def _queue_all_volumes(self) -> None:
         """Queue every volume, and every removal that was left unfinished, for example by an earlier leader."""
         tables = self._tables
-        self._deleted_pools = len(tables.deleted_pools)
+        self._home_changes = self._count_home_changes()
         tables.changed_facts.update(tables.entries)
         tables.changed_facts.difference_update(each.id for each in tables.entries.values() if each.directory)
         self._removed |= tables.homes.keys() - tables.entries.keys()
@@ -227,7 +232,8 @@ class FactRecorder:
 
         The homes in `silent` are avoided, so callers pass the same set to each attempt.
 
-        The result is also True if there is nothing to record, because the volume or its pool is gone.
+        The result is also True if there is nothing to record, because the volume, its pool or all of the pool's
+        copysets are gone.
 
         With `trust_etcd`, the digest in the `HomeRecord` counts as proof that the facts are recorded. That spares a new
         leader from sending all of them. Only background work may rely on it, because the previous leader may have sent
@@ -237,7 +243,9 @@ class FactRecorder:
         tables = self._tables
         async with self._locks.hold(volume):
             entry = tables.entries.get(volume)
-            if entry is None or entry.directory or self._pools.find_pool(entry.pool) is None:
+            if entry is None or entry.directory:
+                return True
+            if (pool := self._pools.find_pool(entry.pool)) is None or not tables.pool_copysets.get(pool.id):
                 return True
             facts = VolumeFacts.of(tables, entry).encode()
             home = tables.homes.get(volume, HomeRecord(volume=volume))

@@ -54,8 +54,6 @@ class VolumeGarbageCollector:
     async def run_once(self) -> int:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
         await self._purger.purge_due()
-        # Forget the volumes that have been removed in another way, namely together with their pool.
-        self.blocked = {each: why for each, why in self.blocked.items() if each in self._context.tables.entries}
         removed = 0
         for entry in self._context.tables.deleting():
             if self._context.tables.is_removable(entry) and await self._try_to_remove(entry):

@@ -10,7 +10,7 @@ reject the writes of earlier ones.
 
 from __future__ import annotations
 
-from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
+from curve_storage.errors import DataLost, Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state import restore_findings
@@ -121,16 +121,9 @@ class Segments:
         pool, copysets = self.choose(entry)
         # This keeps the pool from being deleted until the segment is stored.
         with self._pools.allocating_in(pool.id):
-            # The copysets learn the volume's epoch, key, snapshots and chunks before the segment is stored, because a
-            # client can write to it from then on.
-            await self._fence_new(entry, sorted(set(copysets)), timeout)
-            await self._facts.send_key(entry, sorted(set(copysets)), limit)
-            # Only a clone or a volume that has had a snapshot has a snapshot number, and a list of snapshots (its cut)
-            # to send. Its facts, the copy of its records in the copysets, go first. A restore of the metadata rebuilds
-            # the volume from them, and must not end up with an older list of snapshots than a copyset has.
-            if entry.sn:
-                await self._facts.record(volume, limit)
-                await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
+            # The copysets learn of the volume and its chunks before the segment is stored, because a client can write
+            # to it from then on.
+            await self.prepare_copysets(entry, sorted(set(copysets)), timeout)
             segment = SegmentRecord(
                 volume=volume,
                 index=index,
@@ -145,6 +138,18 @@ class Segments:
             await self._allocations.announce(volume, [segment], limit, unrestored=unrestored)
             await self._context.state.commit(segment)
         return segment
+
+    async def prepare_copysets(self, entry: EntryRecord, copysets: list[CopysetKey], timeout: float) -> None:
+        """Send a volume's epoch, key and snapshots to copysets that are about to get chunks of it, under its lock."""
+        limit = min(timeout, self._context.config.fence_timeout)
+        await self._fence_new(entry, copysets, timeout)
+        await self._facts.send_key(entry, copysets, limit)
+        # Only a clone or a volume that has had a snapshot has a snapshot number, and a list of snapshots (its cut) to
+        # send. Its facts, the copy of its records in the copysets, go first. A restore of the metadata rebuilds the
+        # volume from them, and must not end up with an older list of snapshots than a copyset has.
+        if entry.sn:
+            await self._facts.record(entry.id, limit)
+            await self._cuts.send(self._cuts.current(entry), copysets, limit)
 
     def _check_offset(self, entry: EntryRecord, offset: int) -> None:
         if offset >= entry.size:
@@ -191,11 +196,18 @@ class Segments:
         Raises:
             NoSpace: No copyset can take the segment, and some have a full disk.
             Unavailable: No copyset is available.
+            DataLost: The pool has lost all its copysets, and has no disks for new ones.
         """
         where = self._context.tables.path(entry)
         now = self._context.clock.monotonic()
         pool = self._pools.require_pool(entry.pool)
         all_copysets = list(self._context.tables.pool_copysets.get(pool.id, ()))
+        if not all_copysets:
+            raise DataLost(
+                f"a segment cannot be allocated: pool {pool.name} has lost its disks",
+                where=where,
+                todo="Add disks to the pool, or delete the volume",
+            )
         sample = (
             all_copysets
             if len(all_copysets) <= MAX_SAMPLED_COPYSETS

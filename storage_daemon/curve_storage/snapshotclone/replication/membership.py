@@ -122,6 +122,22 @@ async def retire_others(local: LocalVolumes, remaining_uids: Collection[str]) ->
             await holding.release(local, [member])
 
 
+async def retire_damaged(local: LocalVolumes) -> None:
+    """Retire the standby volumes that have lost data with their disks, so that the primary sends them again.
+
+    Their snapshots go first, which makes the points incomplete, so that no promotion relies on those. The volumes are
+    retained as they are, because the other site may be gone too.
+    """
+    for member in local.record.members:
+        volume = local.volumes.get(member.volume_id)
+        if volume is not None and volume.has_lost_data and local.is_held(member):
+            await local.delete_snapshots_of(member)
+            await local.save(local.record.with_members(replace(member, has_left=True, is_retained=True)))
+            await record_labels.synchronize(local)
+            await holding.release(local, [member])
+            await local.observe()
+
+
 async def remove(local: LocalVolumes) -> None:
     """Leave the volumes usable and consistent, without points and without labels."""
     if local.record.settings.role == "standby":

@@ -17,14 +17,14 @@ from msgspec.structs import replace
 from curve_storage.client.replications import (
     DEFAULT_INTERVAL_SECONDS,
 )
-from curve_storage.model.lost_ranges import LostText
+from curve_storage.model.lost_ranges import REPLICATION_LABEL, LostText
 from curve_storage.model.standby_content import PointId
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication.format import Role
 
 PREFIX = "replication/"
 """The start of the names of the records among the service's states in etcd."""
-VOLUME_LABEL = "snapshotclone.replication"
+VOLUME_LABEL = REPLICATION_LABEL
 """The label that marks a volume as a member of a replication."""
 ROLES: dict[int, Role] = {pb.ROLE_PRIMARY: "primary", pb.ROLE_STANDBY: "standby"}
 _REMEMBERED_POINTS = 8

@@ -311,6 +311,8 @@ class Runner:
             if settings.role == "primary":
                 # A point that has lost a snapshot is useless here, and would take space until the next one.
                 await local.delete_stray_snapshots()
+            else:
+                await membership.retire_damaged(local)
             # Copy the record into the volumes' labels, from which it is rebuilt after a restore of the metadata.
             await record_labels.synchronize(local)
             if self.error or self.absences.refusals or settings.role != settings.desired_role:

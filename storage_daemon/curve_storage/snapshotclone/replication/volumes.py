@@ -284,6 +284,17 @@ class LocalVolumes:
         """Delete the snapshots that belong to no point, such as those of an interrupted revert."""
         await self.delete_points(())
 
+    async def delete_snapshots_of(self, member: Member) -> None:
+        """Delete one volume's snapshots from all recovery points."""
+        for each in self._snapshots:
+            if each.volume_id == member.volume_id:
+                await self.context.table.confirm_leadership()
+                reference = snapshots_pb2.SnapshotRef(volume=VolumeRef(id=each.volume_id), sn=each.sn)
+                with suppress(NotFound):
+                    await self._mds.snapshots.Delete(
+                        snapshots_pb2.DeleteRequest(snapshot=reference, by_replication=True)
+                    )
+
     async def delete_group(self, group: str) -> None:
         await self.context.table.confirm_leadership()
         with suppress(NotFound):

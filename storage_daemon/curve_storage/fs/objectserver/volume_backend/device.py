@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from curve_storage.errors import Corruption, CurveError, Fenced, NoSpace, Unavailable
+from curve_storage.errors import Corruption, CurveError, DataLost, Fenced, NoSpace, Unavailable
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.messages import ChunkMeta
 from curve_storage.wire.tickets import Ticket
@@ -110,6 +110,9 @@ class Device:
         except Fenced as error:
             self.fail(error)
             raise
+        except DataLost as error:
+            # Clients would retry Unavailable forever.
+            raise Corruption(error.what, where=error.where, todo=error.todo) from error
         except (NoSpace, Corruption, Unavailable):
             raise
         except Exception as error:

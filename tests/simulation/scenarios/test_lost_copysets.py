@@ -1,0 +1,381 @@
+"""Test copysets without a surviving replica: their data fails with an error and is reported, and nothing waits."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import Corruption, CurveError, DataLost, FailedPrecondition, NotFound
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.objectserver import maintenance
+from curve_storage.fs.objectserver.volume_backend import repair
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.model.lost_ranges import LOST_LABEL, REPLICATION_LABEL
+from curve_storage.objectstore.api import MARKER_NAME
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.proto import metadata_pb2
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE, GiB, KiB
+from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
+from tests.simulation.cluster.lost_disks import declare_lost
+from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.cluster.steady_load import retry_until_ready
+from tests.simulation.cluster.world import StorageMachine, World
+from tests.simulation.fs import object_servers
+from tests.simulation.fs.patches import simulated_files
+from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
+from tests.simulation.runtime.patches import simulated
+
+pytestmark = pytest.mark.timeout(600)
+
+
+class LossAdministrator(Administrator):
+    """Has two copysets on disjoint disks, between which the chunks of each segment alternate."""
+
+    def codes(self) -> list[str]:
+        return [each.code for each in self.world.term().health.evaluate()]
+
+    async def until_reasons(self, *codes: str) -> None:
+        await self.until(f"the reasons are {codes}", lambda: sorted(self.codes()) == sorted(codes))
+
+    def copyset_at(self, path: str, offset: int) -> tuple[int, int]:
+        segment = self.tables.segments_of(self.world.term().namespace.find(path, 0).id)[offset // SEGMENT_SIZE]
+        return segment.pool, segment.copyset_ids()[offset % SEGMENT_SIZE // CHUNK_SIZE]
+
+    def destroy(self, path: str) -> None:
+        """Cut the power of all disks that have the second chunk of a volume, and note which blocks it loses."""
+        key = self.copyset_at(path, CHUNK_SIZE)
+        self._is_lost = [self.copyset_at(path, offset) == key for offset in OFFSETS]
+        self.lost_ids = self.tables.copysets[key].members
+        self.lost_machines = [each for each in self.world.chunkservers if each.host.member_id in self.lost_ids]
+        for machine in self.lost_machines:
+            self.world.kill(machine.process, power=True)
+
+    async def lose(self, path: str) -> None:
+        self.destroy(path)
+        await declare_lost(self, self.lost_ids)
+
+    def damaged(self, contents: str, mark: str = "!") -> str:
+        """Return `contents` with `mark` in place of the lost blocks."""
+        return "".join(mark if is_lost else each for each, is_lost in zip(contents, self._is_lost, strict=True))
+
+    async def read(self, name: str) -> str:
+        """Return the contents, with "!" for each block that fails with DataLost."""
+        source = await (self.reader(name) if "@" in name else self.open(name, read_only=True))
+        found = ""
+        for offset in OFFSETS:
+            try:
+                found += chr((await source.read(offset, BLOCK_SIZE))[0] or ord("."))
+            except DataLost:
+                found += "!"
+        await source.close()
+        return found
+
+    async def accept(self, path: str) -> None:
+        await self.call(self.mds.topology.AcceptLoss, pb.VolumeRef(path=path))
+
+    async def label(self, path: str, name: str, value: str) -> None:
+        request = pb.UpdateVolumeRequest(volume=pb.VolumeRef(path=path), labels={name: value})
+        await self.call(self.mds.namespace.UpdateVolume, request)
+
+    async def check_nothing_leaks(self) -> None:
+        self.world.chunkservers = [each for each in self.world.chunkservers if each not in self.lost_machines]
+        await super().check_nothing_leaks()
+        await self.until_reasons()
+        await self.call(self.mds.topology.DeletePool, pb.DeletePoolRequest(name="default"))
+        assert not self.tables.lost_copysets
+
+
+def run(scenario: Callable[[Any], Awaitable[None]], *, encrypted: bool = False) -> None:
+    world = World(5)
+    world.storm = False
+    if encrypted:
+        world.rotate_key()
+    world.chunkservers += [StorageMachine(world, number + 1, zone=f"zone{number % 3}") for number in range(6)]
+    run_to_end(LossAdministrator(world, scenario), simulated(world))
+
+
+async def create_family(admin: LossAdministrator) -> None:
+    """Create /v with a snapshot of replaced segments, one of its present segments, and a clone."""
+    await admin.until("all disks have registered", lambda: len(admin.tables.chunkservers) == 6)
+    await admin.create("/v", "abcd")
+    await admin.snapshot("/v@old")
+    await admin.rollback("/v@old")
+    await admin.write("/v", "efgh")
+    await admin.snapshot("/v@new")
+    await admin.clone("/v@new", "/copy")
+    await admin.settle()
+
+
+FAMILY = {"/v": "efgh", "/v@old": "abcd", "/v@new": "efgh", "/copy": "efgh"}
+
+
+def test_lost_data_is_reported_and_fails_until_the_loss_is_accepted() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await create_family(admin)
+        await admin.label("/v", "csi.claim", "shop/data")
+        device = await admin.open("/v")
+        admin.destroy("/v")
+        waiting = asyncio.ensure_future(device.write(CHUNK_SIZE, bytes(BLOCK_SIZE)))
+        listed = (await declare_lost(admin, admin.lost_ids)).volumes[0]
+        assert (listed.claim, listed.lost_bytes, listed.lost_snapshots) == ("shop/data", GiB, ["old", "new"])
+        with pytest.raises(DataLost):
+            await asyncio.wait_for(waiting, 10)
+        await device.close()
+        await admin.until_reasons("data_lost")
+        (reason,) = admin.world.term().health.evaluate()
+        assert "PVC shop/data (up to 1 GiB, 2 snapshot(s)), /copy (up to 1 GiB)" in reason.message
+        await admin.expect({name: admin.damaged(contents) for name, contents in FAMILY.items()})
+        for refused in (admin.snapshot("/v@late"), admin.clone("/v@old", "/late"), admin.rollback("/v@old")):
+            with pytest.raises(DataLost, match="--accept-loss"):
+                await refused
+
+        await admin.label("/v", REPLICATION_LABEL, "x")
+        with pytest.raises(FailedPrecondition, match="the other site may still have the data"):
+            await admin.accept("/v")
+        await admin.label("/v", REPLICATION_LABEL, "")
+        await admin.accept("/v")
+        assert admin.world.term().namespace.find("/v", 0).labels[LOST_LABEL]
+        await admin.write("/v", "ijkl")
+        await admin.clone("/v@old", "/late")
+        zeros = partial(admin.damaged, mark=".")
+        await admin.expect({"/v": "ijkl", "/v@new": zeros("efgh"), "/late": zeros("abcd")})
+        await admin.expect({"/copy": admin.damaged("efgh")})
+        await admin.delete("/copy")
+        await admin.until_reasons()
+        await admin.check_nothing_leaks()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_volume_with_both_rescued_and_lost_copysets_keeps_what_has_survived() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await admin.create("/v", "abcd")
+        await admin.snapshot("/v@s")
+        await asyncio.sleep(2)
+        await admin.lose("/v")
+        await admin.until("the rest is rescued", lambda: admin.tables.rescued_volumes and not admin.tables.rescuing)
+        await admin.expect({"/v": admin.damaged("abcd"), "/v@s": admin.damaged("abcd")})
+        assert "a" in admin.damaged("abcd") and "recovery_stuck" in admin.codes()
+        for number in (5, 6):
+            world.chunkservers.append(machine := StorageMachine(world, number))
+            world.scheduler.later(0.01, machine.process.start)
+        await admin.until_reasons("data_rescued", "data_lost")
+        await admin.call(admin.mds.topology.AcceptRescue, pb.Empty())
+        await admin.expect({"/v": admin.damaged("abcd")})
+        await admin.accept("/v")
+        await admin.expect({"/v": admin.damaged("abcd", ".")})
+        await admin.check_nothing_leaks()
+
+    world = World(5)
+    world.storm = False
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(4)]
+    run_to_end(LossAdministrator(world, scenario), simulated(world))
+
+
+@pytest.mark.slow
+def test_backup_fails_instead_of_storing_zeros_and_the_earlier_one_is_restored() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        service = await BackupService.start(admin)
+        await create_family(admin)
+        good = await service.back_up("/v")
+        await admin.lose("/v")
+        sn = (await admin.reader("/v@new")).snapshot.sn
+        with pytest.raises(DataLost):
+            await service.start_backup("/v", "present")
+        task = await service.finish(await service.start_backup("/v", "snapshot", sn), check=False)
+        assert "lost disks" in task.error.what
+        await service.restore(good, "/back")
+        await admin.until_reasons("data_lost")
+        await admin.accept("/v")
+        await service.restore(await service.back_up("/v", "accepted"), "/zeros")
+        await admin.expect({"/back": "efgh", "/zeros": admin.damaged("efgh", ".")})
+
+    run(scenario, encrypted=True)
+
+
+@pytest.mark.slow
+def test_background_work_and_deletion_finish_without_an_acceptance() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await create_family(admin)
+        admin.destroy("/v")
+        interrupted = asyncio.ensure_future(admin.clone("/v@old", "/interrupted"))
+        await asyncio.sleep(1)
+        await declare_lost(admin, admin.lost_ids)
+        with suppress(CurveError):
+            await interrupted
+        await admin.flatten("/copy")
+        admin.world.rotate_key()
+        volumes = admin.tables.entries.values()
+        await admin.until("the keys are new", lambda: all(e.key_version and not e.data_key.previous for e in volumes))
+        await admin.delete("/v", keep_snapshots=True)
+        await admin.settle()
+        await admin.expect({"/copy": admin.damaged("efgh"), "/interrupted": admin.damaged("abcd")})
+        await admin.check_nothing_leaks()
+
+    run(scenario, encrypted=True)
+
+
+@pytest.mark.slow
+def test_mds_failure_at_every_commit_and_returning_disks_never_reveal_zeros_or_old_data() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await create_family(admin)
+        admin.destroy("/v")
+        crashes = 0
+
+        async def crash_after_each_change() -> None:
+            nonlocal crashes
+            seen = None
+            while True:
+                await asyncio.sleep(0.001)
+                if (term := admin.world.term()) is None:
+                    continue
+                tables = term.context.tables
+                lost = [(each.id, each.successor) for each in tables.lost_copysets.values()]
+                labels = [each.labels.get(LOST_LABEL) for _, each in sorted(tables.entries.items())]
+                state = len(tables.lost), lost, labels, sorted(tables.chunks_in.items())
+                if seen not in (None, state):
+                    crashes += 1
+                    admin.crash(next(each.process for each in admin.world.mds if each.daemon._term is term))
+                seen = state
+
+        crashing = asyncio.ensure_future(crash_after_each_change())
+        await declare_lost(admin, admin.lost_ids)
+        for machine in admin.lost_machines:
+            admin.world.scheduler.later(0.01, machine.process.start)
+        await admin.until_reasons("data_lost")
+        await admin.expect({name: admin.damaged(contents) for name, contents in FAMILY.items()})
+        for path in ("/v", "/copy"):
+            await admin.accept(path)
+        await admin.until_reasons()
+        crashing.cancel()
+        assert crashes >= 6
+        await admin.expect({name: admin.damaged(contents, ".") for name, contents in FAMILY.items()})
+        await admin.check_nothing_leaks()
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_backup_later", "is_accepted"), list(itertools.product([False, True], repeat=2)))
+def test_restore_of_the_metadata_keeps_the_loss_and_its_acceptance(is_backup_later: bool, is_accepted: bool) -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await create_family(admin)
+        backup = admin.back_up_metadata()
+        await admin.lose("/v")
+        await admin.until_reasons("data_lost")
+        if is_backup_later:
+            backup = admin.back_up_metadata()
+        expected = {name: admin.damaged(contents) for name, contents in FAMILY.items()}
+        if is_accepted:
+            await admin.accept("/copy")
+            await admin.write("/copy", "ijkl")
+            expected["/copy"] = "ijkl"
+        findings = await asyncio.wait_for(admin.restore_metadata(backup), 60)
+        # Nothing tells which segments the lost copyset got after an earlier backup.
+        assert ("copysets_skipped" in findings) != is_backup_later
+        await admin.call(admin.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        await admin.until_reasons("data_lost")
+        await admin.expect(expected)
+
+    run(scenario)
+
+
+@pytest.mark.slow
+def test_mount_fails_when_its_metadata_is_lost_and_the_file_system_can_be_deleted() -> None:
+    world = FilesWorld(5)
+    world.storm = False
+    world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
+    world.chunkservers += [MetaMachine(world, number + 1) for number in range(3)]
+    outcomes: list[OSError] = []
+
+    async def use(node: FileNode) -> None:
+        try:
+            for number in itertools.count(1):
+                await node.kernel.mkdir(ROOT_INO, b"%d" % number, number)
+                await node.kernel.sync_directory(ROOT_INO)
+                await asyncio.sleep(0.5)
+        except OSError as error:
+            outcomes.append(error)
+
+    node = FileNode(world, "node", use)
+    fenced: list[str] = []
+
+    async def scenario(admin: LossAdministrator) -> None:
+        create = partial(lifecycle.create, admin.connection, FILESYSTEM, store="/store", options={})
+        pool = pb.CreatePoolRequest(name="fs_meta", copysets=1, kind=pb.POOL_KIND_META)
+        await retry_until_ready(lambda: admin.mds.topology.CreatePool(pool, timeout=10))
+        await create()
+        world.scheduler.later(0, node.boot)
+        await asyncio.sleep(5)
+        assert node.mounted and not outcomes
+        world.fail = fenced.append
+        ids = [each.host.member_id for each in world.metaservers]
+        for machine in world.metaservers:
+            world.kill(machine.process, power=True)
+        await declare_lost(admin, ids)
+        await admin.until("the program gets an error", lambda: outcomes)
+        assert ["lost disks" in each for each in fenced] == [True]
+        await admin.until_reasons("files_lost", "recovery_stuck")
+        with pytest.raises(DataLost):
+            await lifecycle.usage(admin.connection, FILESYSTEM)
+        node.process.loop.call_soon(lambda: asyncio.ensure_future(node._served.finish()))
+        await admin.until("the mount is released", lambda: not admin.tables.mounts)
+        await lifecycle.delete(admin.connection, FILESYSTEM)
+
+        for number in range(4, 7):
+            world.chunkservers.append(machine := MetaMachine(world, number))
+            world.scheduler.later(0.01, machine.process.start)
+        await admin.until_reasons()
+        await create()
+
+    run_to_end(LossAdministrator(world, scenario), simulated_files(world), node.process, node.programs)
+
+
+@pytest.mark.slow
+def test_object_store_returns_errors_for_lost_objects_and_is_rebuilt_with_the_others() -> None:
+    world = World(5)
+    world.storm = False
+    world.chunkservers += [StorageMachine(world, number + 1, zone=f"zone{number % 3}") for number in range(6)]
+
+    async def script(scenario: object_servers.Scenario) -> None:
+        tables = world.term().context.tables
+        # The objects fill chunk 3, which is lost together with the index in chunk 1, and continue in chunk 4.
+        objects = {f"{1:016x}/big{number}": bytes([number % 255 + 1]) * (60 * KiB) for number in range(280)}
+        for name, data in objects.items():
+            await object_servers.retry(partial(scenario.store.put, name, data))
+        scenario.objects.clear()
+        (segments,) = tables.segments.values()
+        ids = tables.copysets[segments[0].pool, segments[0].copyset_ids()[3]].members
+        for machine in [each for each in world.chunkservers if each.host.member_id in ids]:
+            world.kill(machine.process, power=True)
+        admin = LossAdministrator(world, script)
+        admin.mds = scenario.cluster.mds
+        await declare_lost(admin, ids)
+        await admin.until_reasons("files_lost")
+
+        async def count_readable() -> int:
+            count = 0
+            for name, data in objects.items():
+                with suppress(Corruption, NotFound):
+                    get = object_servers.retry(partial(scenario.store.get, name, 0, len(data)))
+                    assert await asyncio.wait_for(get, 60) == data
+                    count += 1
+            return count
+
+        assert await count_readable() < len(objects)
+        await admin.accept("/store")
+        async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
+            report = await repair.rebuild(volume, "/store", epoch=volume.epoch, marks={1: b"mark"})
+        assert 0 < await count_readable() < min(len(objects), report.objects + 1)
+        assert await scenario.store.get(MARKER_NAME, 0, 4) == b"mark"
+        await scenario.longest_wait(1)
+        await admin.until_reasons()
+
+    object_servers.run(script, world=world)
