@@ -1429,6 +1429,20 @@ spec:
                   required: *id006
                   type: object
                 type: array
+              etcdOutage:
+                description: Present while etcd has no quorum
+                properties:
+                  token:
+                    description: Value for the annotation recreate-etcd, which is valid only for this outage
+                    type: string
+                  survivors:
+                    description: Members that are running with their data, the most up to date first
+                    items:
+                      type: string
+                    type: array
+                required:
+                - token
+                type: object
               copysets:
                 description: Counts of copysets, the Raft groups that replicate data. An available copyset has a
                   quorum.

@@ -104,6 +104,15 @@ class EtcdMember(ApiModel):
     )
 
 
+class EtcdOutage(ApiModel):
+    """What `kubectl curve rescue` needs to restart an etcd that has lost its majority."""
+
+    token: str = Field(description="Value for the annotation recreate-etcd, which is valid only for this outage")
+    survivors: list[str] = Field(
+        default=[], description="Members that are running with their data, the most up to date first"
+    )
+
+
 class Endpoints(ApiModel):
     """The addresses and objects that clients need to connect to the cluster."""
 
@@ -139,6 +148,7 @@ class ClusterStatus(ApiModel):
     etcd_former_members: list[EtcdMember] = Field(
         default=[], description="Removed etcd members whose data still exists"
     )
+    etcd_outage: EtcdOutage | None = Field(default=None, description="Present while etcd has no quorum")
     copysets: CopysetCount = CopysetCount()
     capacity: Capacity = Capacity()
     # The API server needs the bound to estimate the cost of the CEL rule that reads this list.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -16,9 +17,10 @@ from curve_kube.objects.core import Secret
 from curve_operator import names
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import ChangeEtcd
-from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, ReportedMember
+from curve_operator.model.etcd_status import FORCED_PORT, NO_ETCD, EtcdView, MemberStatus, ReportedMember
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
+from curve_storage.coordination.model import ROLLED_BACK_KEY
 from curve_storage.errors import Unavailable
 from curve_storage.system.network import join_address
 from curve_storage.telemetry import logs
@@ -47,10 +49,15 @@ class _Reply(NamedTuple):
     alarms: Any
 
 
-async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, members: list[str]) -> EtcdView:
-    """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field."""
+async def fetch_status(
+    settings: ClusterSettings, observed: ObservedCluster, members: list[str], *, is_forced: bool = False
+) -> EtcdView:
+    """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field.
+
+    `is_forced` says that the only member is being restarted as a cluster of its own, which has another port.
+    """
     hosts = {name: pod.status.pod_ip for name in members for pod in observed.pods_of(name)}
-    port = settings.etcd.client_port
+    port = FORCED_PORT if is_forced else settings.etcd.client_port
     addresses_by_member = {name: join_address(host, port) for name, host in hosts.items() if host}
     if not addresses_by_member or not _secret(settings, observed):
         return NO_ETCD
@@ -61,9 +68,41 @@ async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, mem
     # The member list is read linearizably, so a single reply that contains it proves that a quorum exists.
     if not any(reply.members for reply in replies.values()):
         return EtcdView(
-            error=next((each for each in found if isinstance(each, str)), "no quorum of members is responding")
+            error=next((each for each in found if isinstance(each, str)), "no quorum of members is responding"),
+            applied={name: reply.status.raftAppliedIndex for name, reply in replies.items()},
         )
-    return _view(settings, replies)
+    view = _view(settings, replies)
+    if not is_forced or not view.statuses:
+        return view
+    try:
+        async with _channel(settings, observed, addresses_by_member[members[0]]) as channel:
+            request = rpc.RangeRequest(key=_rolled_back_key(settings))
+            has_key = (await rpc.KVStub(channel).Range(request, timeout=STATUS_TIMEOUT)).kvs
+            return replace(view, is_marked=bool(has_key) and not await _list_leases(channel))
+    except aio.AioRpcError as error:
+        return EtcdView(error=error.details() or error.code().name)
+
+
+def _rolled_back_key(settings: ClusterSettings) -> bytes:
+    prefix = settings.mds.pods.config.get("etcd", {}).get("prefix", "")
+    return str(prefix).encode() + ROLLED_BACK_KEY
+
+
+async def _list_leases(channel: aio.Channel) -> list[int]:
+    reply = await rpc.LeaseStub(channel).LeaseLeases(rpc.LeaseLeasesRequest(), timeout=STATUS_TIMEOUT)
+    return [each.ID for each in reply.leases]
+
+
+async def _mark(settings: ClusterSettings, channel: aio.Channel) -> None:
+    """End every leadership term, and ask the next MDS leader to restore the metadata from the disks."""
+    await rpc.KVStub(channel).Put(rpc.PutRequest(key=_rolled_back_key(settings)), timeout=CHANGE_TIMEOUT)
+    for lease in await _list_leases(channel):
+        try:
+            await rpc.LeaseStub(channel).LeaseRevoke(rpc.LeaseRevokeRequest(ID=lease), timeout=CHANGE_TIMEOUT)
+        except aio.AioRpcError as error:
+            # The lease may have expired meanwhile.
+            if error.code() != grpc.StatusCode.NOT_FOUND:
+                raise
 
 
 def _view(settings: ClusterSettings, replies: Mapping[str, _Reply]) -> EtcdView:
@@ -141,6 +180,9 @@ async def _send_change(settings: ClusterSettings, observed: ObservedCluster, act
     """Send a change to the member at `address`. Return False if it is rejected as premature."""
     try:
         async with _channel(settings, observed, address) as channel:
+            if action.step == "mark":
+                await _mark(settings, channel)
+                return True
             cluster = rpc.ClusterStub(channel)
             maintenance = rpc.MaintenanceStub(channel)
             member_id = action.id

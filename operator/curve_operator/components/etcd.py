@@ -21,12 +21,12 @@ from curve_kube.objects.meta import Manifest
 from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import SOME_MISSING, CertificateRequest, PlanContext, Progress, report_readiness
-from curve_operator.etcd import data_adoption, member_list
+from curve_operator.etcd import data_adoption, member_list, rescue
 from curve_operator.etcd.member_list import Member, MemberList
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import Apply, ChangeEtcd, ConditionUpdate, Plan
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG, TLS
-from curve_operator.model.etcd_status import NOSPACE
+from curve_operator.model.etcd_status import FORCE_FLAG, FORCED_PORT, NOSPACE
 from curve_operator.model.placement import ClusterLayout, SpreadProgress
 from curve_operator.model.settings import ClusterSettings, EtcdSettings, options_of
 from curve_operator.model.spec_reader import SpecReader
@@ -42,6 +42,8 @@ DEFAULT_IMAGE = "quay.io/coreos/etcd:v3.7.3"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 DEFAULT_QUOTA_BYTES = 8 << 30
 STATE_FLAG = "initial-cluster-state"
+NO_QUORUM = "etcd has no quorum"
+"""The start of the advice for an etcd that has lost its majority."""
 _MEMBER_ENTRY = re.compile(r"(?:etcd-)?([a-z0-9]{1,6})(?:=([a-z0-9.-]+))?")
 
 
@@ -58,8 +60,11 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
     if etcd.config:
         reader.notes.append("etcd.config is passed to etcd as command-line flags")
     flags = {key.lower().replace("_", "-").lstrip("-"): value for key, value in (etcd.config or {}).items()}
-    if STATE_FLAG in flags:
-        reader.problems.append(f"etcd.config must not set {STATE_FLAG}, which the operator manages: remove it")
+    for flag in sorted(flags.keys() & {STATE_FLAG, FORCE_FLAG}):
+        reader.problems.append(f"etcd.config must not set {flag}, which the operator manages: remove it")
+    if FORCED_PORT in (etcd.client_port, etcd.peer_port):
+        reader.problems.append(f"the port {FORCED_PORT} of etcd is reserved for its rescue: give another port")
+    token, _, survivor = annotations.get(names.ANNOTATION_RECREATE_ETCD, "").partition(".")
     quota = str(flags.get("quota-backend-bytes", DEFAULT_QUOTA_BYTES))
     return EtcdSettings(
         external=external,
@@ -73,7 +78,8 @@ def parse_spec(reader: SpecReader, annotations: Mapping[str, str]) -> EtcdSettin
         replace_after=etcd.replace_after,
         # A quota of 0 selects etcd's own default of 2 GiB.
         quota=(int(quota) or 2 << 30) if quota.isdecimal() else DEFAULT_QUOTA_BYTES,
-        recreate_token=annotations.get(names.ANNOTATION_RECREATE_ETCD, ""),
+        recreate_token=token,
+        survivor=survivor,
         adopted_members=_parse_members_annotation(reader, annotations.get(names.ANNOTATION_ETCD_MEMBERS, "")),
     )
 
@@ -137,7 +143,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
     if change is not None and not _must_wait_for_budget(context, plan):
         plan.add(change)
     _report_moves(context, plan)
-    has_quorum = 2 * count(context).ready > len(membership.voters)
+    has_quorum = 2 * count(context).ready > len(membership.voters) and not membership.is_forced
     _report(context, plan, context.etcd_next.waiting, quorum=has_quorum)
     return Progress(serves=has_quorum, done=is_rolled_out)
 
@@ -203,7 +209,10 @@ def member_workloads(context: PlanContext) -> list[Manifest]:
     trust = desired_trust(context)
     # A member with a host directory gets its StatefulSet only when a node has been chosen for it.
     placed = [each for each in context.membership.members if each.node or not context.etcd.uses_host_paths]
-    return [workload(context.settings, each.name, each.node, token, trust) for each in placed]
+    # The flag follows the stored list, because the next reconcile decides by that on which port to ask the member.
+    stored = member_list.load_or_rebuild(context.settings, context.observed)
+    forced = stored.names if stored.is_forced else []
+    return [workload(context.settings, each.name, each.node, token, trust, each.name in forced) for each in placed]
 
 
 def _has_certificates(context: PlanContext) -> bool:
@@ -264,11 +273,8 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
     counted = count(context)
     # There is a token only while etcd has no quorum. It differs for each outage, so an old annotation has no effect.
     if confirmation := member_list.confirmation_token(settings, membership):
-        waiting = (
-            "etcd has no quorum. Bring its members back. Only if their data is permanently lost, recreate etcd "
-            f"empty with `{member_list.recreate_command(settings, membership)}` and then restore a metadata backup"
-        )
-        if settings.etcd.recreate_token == confirmation:
+        waiting = _advise_on_outage(context)
+        if settings.etcd.recreate_token == confirmation and not settings.etcd.survivor:
             waiting = "etcd will be recreated when one of the cluster's nodes is ready and not cordoned"
     # Leave out the pods of former members, whose failures are irrelevant.
     present = replace(
@@ -283,6 +289,23 @@ def _report(context: PlanContext, plan: Plan, waiting: str, *, quorum: bool) -> 
             plan.conditions.append(
                 ConditionUpdate("EtcdReady", True, SOME_MISSING, f"etcd is rejecting writes: waiting for {waiting}")
             )
+
+
+def _advise_on_outage(context: PlanContext) -> str:
+    """Return what an administrator can do about an etcd without a quorum."""
+    membership = context.membership
+    last_resort = (
+        f"recreate etcd empty with `{member_list.recreate_command(context.settings, membership)}` and then restore a "
+        "metadata backup"
+    )
+    if membership.is_forced:
+        return f"{NO_QUORUM}, and is being restarted from {membership.names[0]}. Only if that fails, {last_resort}"
+    if survivors := rescue.find_survivors(context.etcd, membership):
+        return (
+            f"{NO_QUORUM}. Bring its members back. If their nodes are permanently lost, run "
+            f"`kubectl curve rescue NODE...`, which restarts etcd from {survivors[0]}"
+        )
+    return f"{NO_QUORUM}. Bring its members back. Only if the data of all of them is permanently lost, {last_resort}"
 
 
 def _config_map(settings: ClusterSettings, membership: MemberList) -> Manifest:
@@ -337,15 +360,22 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
     ]
 
 
-def workload(settings: ClusterSettings, name: str, node: str, token: str = "", trust: str = "") -> Manifest:
+def workload(
+    settings: ClusterSettings, name: str, node: str, token: str = "", trust: str = "", is_forced: bool = False
+) -> Manifest:
     """Return the StatefulSet of one etcd member.
 
     Args:
         node: The node that holds its directory, or "" if it uses a PVC and the scheduler chooses.
         token: The `--initial-cluster-token` of the existing members, or "" for a new cluster.
         trust: The hash of the trusted CAs, which restarts the member when it changes; see `trust_hash`.
+        is_forced: Whether it starts as a cluster of its own, for the operator alone; see `rescue`.
     """
     options = settings.etcd
+    pod_command = command(settings, name, token)
+    if is_forced:
+        # If a flag is repeated, etcd uses the last value.
+        pod_command += [f"--{FORCE_FLAG}=true", f"--listen-client-urls=https://0.0.0.0:{FORCED_PORT}"]
     labels = names.labels(settings.name, "etcd")
     # `keep` stops Argo CD from pruning the object that it annotates. `starting` maps environment variables, which
     # `command` refers to, to keys of the ConfigMap.
@@ -363,10 +393,10 @@ def workload(settings: ClusterSettings, name: str, node: str, token: str = "", t
         image=options.image,
         pods=options.pods,
         affinity=manifests.affinity(settings, "etcd", options.pods, node),
-        command=command(settings, name, token),
+        command=pod_command,
         starting={"MEMBER_STATE": f"{name}.state", "MEMBER_PEERS": f"{name}.peers"},
         resources=options.pods.resources or REQUESTS,
-        client_port=options.client_port,
+        client_port=FORCED_PORT if is_forced else options.client_port,
         peer_port=options.peer_port,
         claim=options.claim,
         directory=member_list.directory(settings, name),

@@ -9,6 +9,7 @@ member's data, and how the member may start) in a ConfigMap.
 - `next_change` chooses at most one change for each reconcile, with the rules of `lost_members`, `scaling` and
   `defragmentation`. `changes` builds the request.
 - `placement` chooses the nodes of members.
+- `rescue` restarts etcd from a surviving member after its majority was lost.
 - `data_adoption` handles a resource that is recreated over existing data.
 
 A member's name is never reused, a new member joins as a learner, and a member that has run never restarts without its

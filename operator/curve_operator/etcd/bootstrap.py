@@ -8,7 +8,7 @@ An administrator can replace all members with one of two annotations:
 - `etcd-members` lists the members of a deleted cluster, whose data a recreated resource should adopt. The member list
   stores the hash of the applied annotation as `told`.
 - `recreate-etcd` has a token that confirms, after a loss of the quorum, that etcd is to start empty. The member list
-  stores the last token that was used as `origin`.
+  stores the last token that was used as `origin`. If the annotation also names a member, see `rescue` instead.
 
 A status with `pool_created` or a cluster ID shows that an MDS has served, and so that etcd has run.
 """

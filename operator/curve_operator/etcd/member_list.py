@@ -3,8 +3,9 @@
 etcd decides who is a member. This list adds where each member's data is and how the member may start. Names are never
 reused, so a new member never finds the directory, PVC or pod of an earlier one.
 
-An administrator can replace all members with one of two annotations on the CurveCluster. `recreate-etcd` starts an
-empty etcd after a loss of the quorum. `etcd-members` names the members of a deleted cluster, to start from their data.
+An administrator can replace all members with one of two annotations on the CurveCluster. After a loss of the quorum,
+`recreate-etcd` starts etcd from one surviving member, or empty. `etcd-members` names the members of a deleted cluster,
+to start from their data.
 
 The field names of the dataclasses are the stored JSON keys and must not change.
 """
@@ -19,6 +20,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from curve_kube.objects.core import ConfigMap
 from curve_operator import names
+from curve_operator.model.etcd_status import FORCE_FLAG
 from curve_operator.model.observed import ObservedCluster, data_node
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.untrusted import shell_word
@@ -77,6 +79,7 @@ class MemberList:
         origin: The confirmation token with which etcd was last recreated.
         defragmented: When a member was last defragmented.
         told: The hash of the `etcd-members` annotation from which the initial members were taken.
+        is_forced: Whether the only member is being restarted as a cluster of its own; see `rescue`.
     """
 
     members: tuple[Member, ...] = ()
@@ -86,6 +89,7 @@ class MemberList:
     origin: str = ""
     defragmented: datetime | None = None
     told: str = ""
+    is_forced: bool = False
 
     @property
     def voters(self) -> list[Member]:
@@ -130,12 +134,18 @@ def load_or_rebuild(settings: ClusterSettings, observed: ObservedCluster) -> Mem
     for item in observed.workloads("etcd"):
         if item.spec.replicas != 0:
             nodes[item.name] = data_node(item)
-    members = (
+    members = tuple(
         Member(name, node, votes=name not in learners)
         for name, node in sorted(nodes.items())
         if name not in {each.name for each in former}
     )
-    return MemberList(tuple(members), former)
+    is_forced = len(members) == 1 and any(
+        f"--{FORCE_FLAG}=true" in container.command
+        for item in observed.workloads("etcd")
+        if item.name == members[0].name
+        for container in item.spec.template.spec.containers
+    )
+    return MemberList(members, former, is_forced=is_forced)
 
 
 def new_name(settings: ClusterSettings, seed: str) -> str:
@@ -143,7 +153,7 @@ def new_name(settings: ClusterSettings, seed: str) -> str:
 
 
 def confirmation_token(settings: ClusterSettings, membership: MemberList) -> str:
-    """Return the value that an administrator must put into the `recreate-etcd` annotation to restart etcd empty.
+    """Return the value that an administrator must put into the `recreate-etcd` annotation to have etcd recreated.
 
     It is "" if etcd has not lost its quorum. The value is specific to this loss of quorum, so a leftover annotation
     cannot confirm a later one.

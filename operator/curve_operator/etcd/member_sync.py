@@ -16,7 +16,7 @@ from datetime import timedelta
 
 from curve_kube.objects.workloads import Job, StatefulSet
 from curve_operator import names
-from curve_operator.etcd import bootstrap, member_list
+from curve_operator.etcd import bootstrap, member_list, rescue
 from curve_operator.etcd.context import EtcdContext
 from curve_operator.etcd.downtime import with_downtime
 from curve_operator.etcd.member_list import FormerMember, Member, MemberList
@@ -42,7 +42,9 @@ def sync_members(context: EtcdContext) -> MemberList:
     if not bootstrap.is_deployed(context, membership):
         return bootstrap.initial_members(context, membership)
     membership = bootstrap.resume_if_interrupted(context, membership)
-    if observed.etcd.known:
+    if membership.is_forced:
+        membership = replace(membership, is_forced=not observed.etcd.is_marked)
+    elif observed.etcd.known:
         membership = _merge_reported_members(context, membership)
     else:
         # A member that has become ready has data, so it must never again start without it.
@@ -57,9 +59,12 @@ def sync_members(context: EtcdContext) -> MemberList:
     if not _has_lost_quorum(context, membership):
         return replace(membership, lost_since=None)
     membership = replace(membership, lost_since=membership.lost_since or context.now)
-    # An administrator can have etcd recreated empty, with a token that is valid only for this loss of quorum.
-    is_confirmed = settings.etcd.recreate_token == member_list.confirmation_token(settings, membership)
-    return bootstrap.recreate_members(context, membership) if is_confirmed else membership
+    # An administrator can have etcd recreated, with a token that is valid only for this loss of quorum.
+    if settings.etcd.recreate_token != member_list.confirmation_token(settings, membership):
+        return membership
+    if settings.etcd.survivor:
+        return rescue.force_survivor(context, membership)
+    return bootstrap.recreate_members(context, membership)
 
 
 def _merge_reported_members(context: EtcdContext, membership: MemberList) -> MemberList:
@@ -136,5 +141,8 @@ def _has_lost_quorum(context: EtcdContext, membership: MemberList) -> bool:
     # An unfinished first bootstrap is not a loss. That of a recreated etcd is one, so that the administrator can try
     # again. `origin` is the token with which etcd was last recreated.
     begun = bool(membership.origin) or any(each.start != "new" for each in membership.members)
+    # A forced member that cannot be marked serves nobody, so the administrator must be able to choose again.
+    if membership.is_forced:
+        return True
     # If a majority of the pods is ready, etcd may work although the operator cannot reach it.
     return begun and not serves and 2 * sum(map(context.is_ready, membership.voters)) <= len(membership.voters)

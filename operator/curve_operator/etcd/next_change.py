@@ -8,6 +8,8 @@ The choice is derived from the current state every time, so the operator can be 
 4. Add, remove or move members as the spec asks. This also adds the replacement of a lost member.
 5. Defragment a member.
 
+While etcd is being restarted from a survivor, the only change is to mark it; see `rescue`.
+
 A member *responds* if it is in `observed.etcd.statuses`. It is *lost* if it must be replaced, for example because
 it has been down (`down_since`) beyond its deadline.
 """
@@ -43,6 +45,8 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
         return _wait_for_etcd(context, membership)
     if not responding_voters(context, membership):
         return NextChange(waiting="the etcd members to respond to the operator")
+    if membership.is_forced:
+        return _mark(context, membership)
 
     waits = []
     for member in membership.members:
@@ -77,6 +81,15 @@ def _wait_for_etcd(context: EtcdContext, membership: MemberList) -> NextChange:
         return NextChange()
     error = context.observed.etcd.error
     return NextChange(waiting=f"etcd to respond before it is scaled to {count} member(s) ({error})")
+
+
+def _mark(context: EtcdContext, membership: MemberList) -> NextChange:
+    """Mark a forced etcd as possibly outdated. An alarm would reject that write, and so is dealt with first."""
+    if context.observed.etcd.alarms:
+        return _disarm_for_removed_member(context, membership) or reclaim_space(context, membership)
+    (member,) = membership.members
+    reason = f"{member.name} may lack the latest changes of the metadata"
+    return NextChange(ChangeEtcd("mark", request_address(context, membership), member.name, 0, reason))
 
 
 def _disarm_for_removed_member(context: EtcdContext, membership: MemberList) -> NextChange | None:

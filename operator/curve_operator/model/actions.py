@@ -207,7 +207,7 @@ class ChangeEtcd:
         alarm: The type of alarm, for the step "disarm".
     """
 
-    step: Literal["add", "promote", "remove", "elect", "defragment", "disarm"]
+    step: Literal["add", "promote", "remove", "elect", "defragment", "disarm", "mark"]
     address: str
     member: str
     id: int

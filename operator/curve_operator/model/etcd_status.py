@@ -7,6 +7,9 @@ from dataclasses import dataclass, field
 
 NOSPACE, CORRUPT = 1, 2
 """The values of etcd's AlarmType enum."""
+FORCE_FLAG = "force-new-cluster"
+FORCED_PORT = 2382
+"""The client port of a member that runs with `FORCE_FLAG`; see `curve_operator.etcd.rescue`."""
 
 
 @dataclass(frozen=True)
@@ -49,12 +52,16 @@ class EtcdView:
         members: The membership, as confirmed by a quorum.
         statuses: The status of each responding member, by name.
         alarms: The active alarms, as (member ID, alarm type).
+        applied: Without a quorum, the last Raft index that each responding member has applied, by name.
+        is_marked: Whether a forced member has no leases, and has the key that asks for a restore of the metadata.
     """
 
     error: str = ""
     members: tuple[ReportedMember, ...] = ()
     statuses: Mapping[str, MemberStatus] = field(default_factory=dict)
     alarms: tuple[tuple[int, int], ...] = ()
+    applied: Mapping[str, int] = field(default_factory=dict)
+    is_marked: bool = False
 
     @property
     def known(self) -> bool:

@@ -64,7 +64,9 @@ class EtcdSettings:
         claim: The PVC template, or None if the members use host directories.
         replace_after: Seconds that a member may be down before it is replaced.
         quota: The size limit of a member's database in bytes.
-        recreate_token: The value of the `recreate-etcd` annotation, which confirms that etcd may start empty.
+        recreate_token: The token in the `recreate-etcd` annotation, which confirms that etcd may be recreated.
+        survivor: The member that this annotation names after a dot, from whose data etcd is to start. Without one, it
+            starts empty.
         adopted_members: The (name suffix, node) of each member of a deleted cluster whose data is to be adopted.
     """
 
@@ -79,6 +81,7 @@ class EtcdSettings:
     replace_after: int
     quota: int
     recreate_token: str = ""
+    survivor: str = ""
     adopted_members: tuple[tuple[str, str], ...] = ()
 
 

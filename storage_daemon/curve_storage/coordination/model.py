@@ -5,6 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+ROLLED_BACK_KEY = b"rolled-back"
+"""A key that says that etcd may have lost its latest changes, because it was restarted from a minority of its members.
+
+The operator sets it before any MDS can reach that etcd. The next MDS leader begins a restore, and deletes the key.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:

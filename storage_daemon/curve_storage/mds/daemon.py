@@ -19,6 +19,7 @@ from curve_storage.coordination import snapshot
 from curve_storage.coordination.election import Candidate, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.coordination.model import ROLLED_BACK_KEY
 from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, NotLeader, Unavailable
 from curve_storage.mds.api.authorization import AuthorizationInterceptor
 from curve_storage.mds.api.backup_locator import BackupLocatorService
@@ -300,7 +301,10 @@ class MdsDaemon:
         # the term continues, and that time must not count against clients and chunkservers.
         self._election.on_resumed = term.resume
         try:
-            await term.start()
+            is_rolled_back = await self._etcd.get(ROLLED_BACK_KEY) is not None
+            await term.start(is_rolled_back=is_rolled_back)
+            if is_rolled_back:
+                await guarded.commit(deletes=[ROLLED_BACK_KEY])
             # The watch can lag behind the election. A first pool that is created before the MDSs are known would
             # leave a new cluster at the lowest feature level.
             self._candidates = self._candidates or await self._election.candidates()

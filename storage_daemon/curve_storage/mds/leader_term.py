@@ -53,7 +53,7 @@ from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.snapshots.retirement import SegmentRetirement
 from curve_storage.mds.snapshots.rollback import Rollbacks
 from curve_storage.mds.state.cluster_state import ClusterState
-from curve_storage.mds.state.records import ClusterRecord
+from curve_storage.mds.state.records import ClusterRecord, RestoreRecord
 from curve_storage.mds.state.store import Store
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.topology import isolated_leaders
@@ -233,10 +233,12 @@ class LeaderTerm:
     def _get_restore_status(self) -> str:
         return self.restore.status
 
-    async def start(self, *, background: bool = True) -> int:
+    async def start(self, *, background: bool = True, is_rolled_back: bool = False) -> int:
         """Load the records, start the background tasks, and return the number of records that were read.
 
-        Without `background`, no task is started, and the caller runs the background work itself.
+        Without `background`, no task is started, and the caller runs the background work itself. `is_rolled_back` says
+        that etcd may have lost its latest changes, and begins a restore in place. The marks on the disks do not reveal
+        the loss of the last few seconds.
 
         Raises:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
@@ -245,6 +247,8 @@ class LeaderTerm:
         await self.space.ledger.load()
         self.feature_levels.check_supported()
         await self._check_cluster_record()
+        if is_rolled_back and self.context.tables.restore is None:
+            await self.context.state.commit(RestoreRecord(id=self.context.rng.getrandbits(63)))
         await self.version_guard.begin()
         # Loading can take long, and nobody could report meanwhile, so all timeouts count from now.
         self.context.monitor.started = self.context.clock.monotonic()

@@ -32,6 +32,7 @@ from curve_operator.kube.connection import connect
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.coordination.model import ROLLED_BACK_KEY
 from curve_storage.errors import Unavailable
 from curve_storage.startup.config import EtcdConfig, TlsFiles
 from tests.support.control_plane import ControlPlane
@@ -161,6 +162,32 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
             kubernetes.kubectl("delete", "statefulsets", "--all", "-n", NAMESPACE)
 
 
+async def test_etcd_restarts_from_its_survivor_and_the_mds_restores_the_metadata(site: EtcdHarness) -> None:
+    await site.edit(etcd={"count": 3, "replaceAfter": 3600})
+    await site.whole(3)
+    client = await site.client(names.ETCD_CLIENT)
+    await client.put(b"witness", b"kept")
+    await client.close()
+    survivor, *lost = site.members()
+    await site.until(lambda: all(b"witness" in file.read_bytes() for file in site.pods.directory.glob("*/**/snap/db")))
+
+    site.pods.dead.update(lost)
+    await site.until(lambda: site.status.get("etcdOutage", {}).get("survivors") == [survivor])
+    await site.until(lambda: "kubectl curve rescue" in site.status["message"])
+    order = {names.ANNOTATION_RECREATE_ETCD: f"{site.status['etcdOutage']['token']}.{survivor}"}
+    await site.kube.patch(CurveCluster, "demo", NAMESPACE, {"metadata": {"annotations": order}})
+    await site.until(lambda: set(site.members()) == {survivor})
+    site.pods.dead.clear()
+    await site.whole(3, without=lost[0])
+
+    assert "etcdOutage" not in site.status and await site.read() == b"kept"
+    assert {each["name"] for each in site.status["etcdFormerMembers"] if each["state"] == "Kept"} == set(lost)
+    assert (site.pods.directory / "demo-mds-0.log").read_text().count("metadata_restored") == 1
+    client = await site.client(names.ETCD_CLIENT)
+    assert await client.get(ROLLED_BACK_KEY) is None
+    await client.close()
+
+
 async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     site: EtcdHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,7 +239,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
     await client.close()
 
     old = set(site.members())
-    site.pods.dead.update(sorted(old)[:2])
+    site.pods.dead.update(old)
     await site.until(lambda: names.ANNOTATION_RECREATE_ETCD in str(site.status["reasons"]))
     word = re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", str(site.status["reasons"]))[0]
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_RECREATE_ETCD: word}}}

@@ -14,9 +14,10 @@ from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
 from curve_operator.controllers.cluster.etcd_ca import plan_etcd_ca
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
+from curve_operator.etcd import member_list
 from curve_operator.etcd.context import DATA_LOST_MESSAGE
 from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan
-from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, ReportedMember
+from curve_operator.model.etcd_status import FORCE_FLAG, NO_ETCD, EtcdView, MemberStatus, ReportedMember
 from curve_operator.model.observed import MdsView, ObservedCluster, PoolView
 from curve_operator.planning.rollout import plan_objects
 
@@ -49,6 +50,10 @@ class FakeEtcd:
         """Whether each reconcile also plans the PodDisruptionBudgets."""
         self.changes: list[tuple[str, str]] = []
         self.foundings = 0
+        self.forced: set[str] = set()
+        """The running members that have the flag with which they form a cluster of their own."""
+        self.is_unmarked = False
+        """Whether etcd was restarted from a minority, and does not have the key that tells the MDS so."""
         self.plan = Plan()
         self._ids = 0
         self._issue_certificates()
@@ -125,13 +130,17 @@ class FakeEtcd:
                 world.objects["Job", action.manifest["metadata"]["name"]]["status"] = {"succeeded": 1}
 
     def observed(self) -> ObservedCluster:
-        view = NO_ETCD
-        if self.majority:
+        is_forced = member_list.load_or_rebuild(self.world.settings, self.world.observed()).is_forced
+        # The operator reaches only the members that listen on the port that it expects.
+        reached = {name for name in self.running if (name in self.forced) == is_forced}
+        view = replace(NO_ETCD, applied=dict.fromkeys(reached, 1))
+        if self.majority and reached:
             self.leader = self.leader if self.leader in self.running else min(self.running.intersection(self.voters))
             answers = {
                 name: MemberStatus(name, name == self.leader, *self.sizes.get(name, (0, 0))) for name in self.running
             }
             view = EtcdView("", tuple(self.members.values()), answers, tuple(sorted(self.alarms)))
+            view = replace(view, is_marked=is_forced and not self.is_unmarked)
         claims = tuple(map(names.data_claim, self.data)) if self.world.settings.etcd.claim is not None else ()
         return replace(self.world.observed(), etcd=view, claims=claims)
 
@@ -144,7 +153,13 @@ class FakeEtcd:
             name for name, item in there.items() if item["spec"]["replicas"] and self.node_of(name) in {"", *usable}
         ]
         refused = [name for name in placed if name not in self.data and not self._begin(name)]
+        forced = {name for name in self.data.intersection(placed) if FORCE_FLAG in str(there[name]["spec"])}
+        for name in forced - self.forced:
+            self.members = {name: self.members[name]}
+            self.is_unmarked = True
+        self.forced = forced
         self.running = self.data.intersection(placed, self.members) - self.foreign
+        assert not (self.is_unmarked and self.running - forced), "the MDS can reach an etcd that may have lost changes"
         for name in there:
             if there[name]["status"].get("observedGeneration") != there[name]["metadata"]["generation"]:
                 self.forgotten.discard(name)
@@ -186,7 +201,10 @@ class FakeEtcd:
         name = action.member
         assert action.address in self.running.intersection(self.voters)
         self.changes.append((action.step, name))
-        if action.step == "add":
+        if action.step == "mark":
+            self.is_unmarked = False
+        elif action.step == "add":
+            assert not self.forced, "the next restart would remove the new member"
             assert self.running == set(self.members) == set(self.voters) and name not in self.data
             self.members[name] = self._listed(name, learner=True)
         elif action.step == "promote":

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import random
-import re
 from typing import Any
 
 import pytest
 
 from curve_operator import names
+from curve_operator.api.cluster_status import EtcdOutage
 from curve_operator.components import etcd as role
 from curve_operator.components.base import PlanContext
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import compute_budget
 from curve_operator.controllers.cluster.deletion import wipe_jobs
 from curve_operator.controllers.cluster.health import assess_health
+from curve_operator.controllers.cluster.status import build_status
 from curve_operator.model.etcd_status import CORRUPT, NOSPACE
 from curve_operator.model.observed import NO_MDS
 from curve_operator.model.placement import Node
@@ -30,7 +31,7 @@ def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     render = role.workload
     rendered = {}
 
-    def once(settings: Any, name: str, node: str, *more: str) -> Any:
+    def once(settings: Any, name: str, node: str, *more: Any) -> Any:
         """Render each workload only once, because rendering takes most of the time of a reconcile."""
         key = (name, node, settings.etcd.image, *more)
         if key not in rendered:
@@ -57,6 +58,19 @@ def steps(etcd: FakeEtcd) -> list[str]:
 
 def said(etcd: FakeEtcd) -> str:
     return "; ".join(etcd.plan.waiting)
+
+
+def outage(etcd: FakeEtcd) -> EtcdOutage:
+    settings = etcd.world.settings
+    observed = etcd.observed()
+    found = build_status(settings, observed, etcd.plan, place_daemons(settings, observed), etcd.world.now).etcd_outage
+    assert found is not None
+    return found
+
+
+def order_restart(etcd: FakeEtcd, survivor: str) -> None:
+    value = f"{outage(etcd).token}.{survivor}"
+    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_RECREATE_ETCD: value}
 
 
 @pytest.mark.parametrize("spec", [{}, CLAIMS])
@@ -243,7 +257,7 @@ def test_confirmed_rebootstrap_happens_once_and_keeps_old_data(start: Any, spec:
         for name in etcd.voters[1:]:
             etcd.empty(name)
         etcd.run(5, 600)
-        return re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", said(etcd))[0]
+        return outage(etcd).token
 
     etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_RECREATE_ETCD: "yes"}
     etcd.set_node("n2", ready=False)
@@ -254,6 +268,68 @@ def test_confirmed_rebootstrap_happens_once_and_keeps_old_data(start: Any, spec:
     assert etcd.foundings == 2 and len(etcd.running) == 3 and etcd.data == {A, *etcd.members}
     assert ("StatefulSet", A) not in etcd.world.objects
     assert lose() != word and etcd.foundings == 2
+
+
+@pytest.mark.parametrize(("spec", "seed"), [({}, 0), ({}, 1), ({}, 2), ({}, 3), (CLAIMS, 4), ({"count": 5}, 5)])
+def test_etcd_restarts_from_its_survivor_only_when_ordered(start: Any, spec: Any, seed: int) -> None:
+    """The simulated etcd fails if the MDS can reach it before it is marked, or if a forced member gets a peer."""
+    etcd = start(**spec)
+    lost = etcd.voters[1:]
+    for name in lost:
+        etcd.empty(name)
+    etcd.run(5, 3600)
+    assert "`kubectl curve rescue NODE...`" in said(etcd) and not etcd.changes and outage(etcd).survivors == [A]
+    order_restart(etcd, A)
+    dice = random.Random(seed)
+    for _ in range(20):
+        etcd.round(5, dice if seed else None)
+    etcd.run(20)
+    assert etcd.foundings == 1 and A in etcd.members and not set(lost) & set(etcd.members)
+    assert etcd.running == set(etcd.voters) and len(etcd.running) == spec.get("count", 3) and not said(etcd)
+
+    # The annotation has no effect on a later outage.
+    for name in etcd.voters[1:]:
+        etcd.empty(name)
+    etcd.run(5, 3600)
+    assert len(etcd.members) > 1 and outage(etcd).survivors == [A]
+
+
+def test_restart_from_a_member_without_data_can_be_corrected(start: Any) -> None:
+    etcd = start()
+    etcd.empty(B)
+    etcd.empty(C)
+    etcd.run(3)
+    order_restart(etcd, B)
+    etcd.run(10)
+    assert f"is being restarted from {B}" in said(etcd) and etcd.data == {A} and not outage(etcd).survivors
+    order_restart(etcd, A)
+    etcd.run(20)
+    assert etcd.foundings == 1 and A in etcd.members and len(etcd.running) == 3
+
+
+def test_restart_from_survivor_continues_after_the_member_list_is_lost(start: Any) -> None:
+    etcd = start()
+    etcd.empty(B)
+    etcd.empty(C)
+    etcd.run(3)
+    order_restart(etcd, A)
+    etcd.run(2)
+    del etcd.world.objects["ConfigMap", "demo-etcd"]
+    etcd.run(20)
+    assert "mark" in steps(etcd) and len(etcd.running) == 3
+
+
+def test_survivor_that_has_restarted_is_recognized_without_an_answer(start: Any) -> None:
+    etcd = start()
+    etcd.empty(B)
+    etcd.set_node("n2", ready=False)
+    etcd.started = {A: etcd.world.now}
+    # A member that starts without a quorum serves no clients.
+    etcd.observed = etcd.world.observed
+    etcd.run(3)
+    assert not outage(etcd).survivors
+    etcd.run(4)
+    assert outage(etcd).survivors == [A]
 
 
 def test_recreated_cluster_uses_members_from_annotation(make_world: Any) -> None:

@@ -14,7 +14,7 @@ from curve_operator.api.cluster_status import (
     Health,
     Phase,
 )
-from curve_operator.components import snapshotclone
+from curve_operator.components import etcd, snapshotclone
 from curve_operator.components.base import SOME_MISSING
 from curve_operator.controllers.cluster import replacement, tls_mode
 from curve_operator.model.actions import ConditionUpdate, Plan
@@ -54,7 +54,7 @@ def assess_health(observed: ObservedCluster, plan: Plan, *, pool_created: bool) 
     if not mds.known:
         why = observed.cluster_id_mismatch or f"the MDS is unreachable: {mds.error}"
         # Without etcd no MDS can start, so the advice for a lost etcd comes first.
-        etcd_advice = [text for text in problems if names.ANNOTATION_RECREATE_ETCD in text]
+        etcd_advice = [text for text in problems if etcd.NO_QUORUM in text]
         return "Unavailable", list(dict.fromkeys([*etcd_advice, why, *problems]))
     named: dict[str, Health] = {"healthy": "Healthy", "degraded": "Degraded", "unavailable": "Unavailable"}
     health = named.get(mds.health, "Unknown")

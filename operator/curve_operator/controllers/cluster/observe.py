@@ -90,8 +90,9 @@ async def observe(
         readiness_errors=mds_errors | service_errors,
         claims=claims,
     )
-    etcd_members = load_or_rebuild(settings, observed).names
-    observed = replace(observed, etcd=await etcd.fetch_status(settings, observed, etcd_members))
+    members = load_or_rebuild(settings, observed)
+    etcd_view = await etcd.fetch_status(settings, observed, members.names, is_forced=members.is_forced)
+    observed = replace(observed, etcd=etcd_view)
     # The backups can be listed only if there is a backup target, and the MDS and the snapshotclone service are up.
     if settings.snapshotclone.location and view.known and any(map(ready_since, service_pods)):
         cluster = await mds.cluster(settings, objects.get(Secret, settings.client_secret))

@@ -21,6 +21,7 @@ from curve_operator.api.cluster_status import (
     Daemons,
     Endpoints,
     EtcdMember,
+    EtcdOutage,
     PoolStatus,
 )
 from curve_operator.components import COMPONENTS, dashboard
@@ -29,7 +30,8 @@ from curve_operator.controllers.cluster import old_kernels, tls_mode
 from curve_operator.controllers.cluster.backup import last_success
 from curve_operator.controllers.cluster.disk_status import describe_chunkservers, describe_metaservers
 from curve_operator.controllers.cluster.health import assess_health, find_phase, summarize
-from curve_operator.etcd.member_list import MemberList, load_or_rebuild
+from curve_operator.etcd.member_list import MemberList, confirmation_token, load_or_rebuild
+from curve_operator.etcd.rescue import find_survivors
 from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.observed import ObservedCluster, PoolView
 from curve_operator.model.placement import ClusterLayout
@@ -104,6 +106,7 @@ def build_status(
             EtcdMember(name=each.name, node=each.node, state="Kept" if each.kept else "Removed")
             for each in membership.former
         ],
+        etcd_outage=_etcd_outage(context, membership),
         copysets=CopysetCount(total=mds.copysets, healthy=mds.copysets_healthy, available=mds.copysets_available),
         capacity=_capacity(observed),
         pools=_pools(observed),
@@ -140,6 +143,11 @@ def _etcd_members_to_report(context: PlanContext) -> MemberList:
     if settings.problems or settings.paused or context.observed.deleting:
         return load_or_rebuild(settings, context.observed)
     return context.membership
+
+
+def _etcd_outage(context: PlanContext, membership: MemberList) -> EtcdOutage | None:
+    token = confirmation_token(context.settings, membership)
+    return EtcdOutage(token=token, survivors=find_survivors(context.etcd, membership)) if token else None
 
 
 def _released_metaservers(before: ClusterStatus, layout: ClusterLayout, plan: Plan) -> list[str]:
