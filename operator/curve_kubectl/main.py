@@ -27,6 +27,7 @@ from curve_kubectl import (
     probe_pod,
     processes,
     replication,
+    rescue,
     restore,
     status,
     support,
@@ -239,6 +240,7 @@ def save_support_bundle(
 
 
 app.command("dashboard")(dashboard.open_dashboard)
+app.command("rescue")(rescue.rescue_cluster)
 app.command("restore")(restore.restore_claims)
 app.command("migrate")(migrate_claims)
 app.add_typer(replication.app, name="replication")

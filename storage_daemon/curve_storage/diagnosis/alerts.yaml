@@ -40,7 +40,7 @@ CurveEtcdQuorumLost:
   meaning: No MDS instance can use etcd, because etcd has no majority or cannot be reached.
   impact: The MDS has no leader. See [CurveNoMdsLeader](#curvenomdsleader).
   diagnosis: Check the pods, disks and logs of etcd, and the network between it and the MDS.
-  remedy: Start the missing members. If a majority is permanently lost, [recover etcd](../how-to/recover-metadata.md#recreate-etcd).
+  remedy: Start the missing members. If most of their nodes are permanently lost, [rescue the cluster](../how-to/recover-from-node-failure.md#rescue-the-cluster-after-losing-most-nodes-or-disks) with `kubectl curve rescue`.
 
 CurveMetadataOutdated:
   expr: |-

@@ -66,7 +66,7 @@ node_down:
      etcd_unavailable, mds_unreachable, pod_not_ready, metrics_unreachable]
   remedy: >-
     Check the node's power and network, and start it. If it will not return,
-    [replace it](../how-to/recover-from-node-failure.md).
+    [replace it](../how-to/recover-from-node-failure.md). If most nodes will not, run `kubectl curve rescue NODE...`.
   runbook: how-to/recover-from-node-failure.md
 etcd_unavailable:
   severity: critical
@@ -76,7 +76,9 @@ etcd_unavailable:
   explains: &without_mds
     [provisioning_failed, claim_pending, attach_failed, mount_failed, volume_stalled, snapshot_failed, schedule_failing,
      resource_not_serving, metadata_backup_failed, maintenance_failing]
-  remedy: Start the etcd members that are down, and check the network between them and the MDS.
+  remedy: >-
+    Start the etcd members that are down, and check the network between them and the MDS. If most of their nodes are
+    permanently lost, run `kubectl curve rescue NODE...`.
   runbook: CurveEtcdQuorumLost
 mds_unreachable:
   severity: critical
@@ -84,7 +86,9 @@ mds_unreachable:
   link: metadata service
   summary: No MDS leader answers, so volumes cannot be created or attached.
   explains: *without_mds
-  remedy: Check that the MDS and a majority of the etcd members are running and reachable.
+  remedy: >-
+    Check that the MDS and a majority of the etcd members are running and reachable. If most of their nodes are
+    permanently lost, run `kubectl curve rescue NODE...`.
   runbook: CurveNoMdsLeader
 restore_waiting:
   effect: may_block

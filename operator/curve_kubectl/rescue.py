@@ -1,0 +1,147 @@
+"""`kubectl curve rescue`: continue with what is left after most nodes or disks were lost for good.
+
+The MDS declares disks lost, and it needs etcd. If etcd has lost its majority too, the command therefore first orders
+the operator to restart it from a surviving member (see `curve_operator.etcd.rescue`). It then runs `curve rescue` in a
+pod. The command keeps no state of its own, so it can be repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Collection, Sequence
+from typing import Annotated
+
+import typer
+
+from curve_kube.objects.custom import CurveCluster
+from curve_kubectl import processes
+from curve_kubectl.client import Kubectl
+from curve_kubectl.processes import Container
+from curve_operator import names
+from curve_operator.api.cluster_status import ClusterStatus
+from curve_operator.api.stored_status import read_status
+from curve_storage.cli.terminal import confirm, say
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, PermissionDenied
+
+_POLL_SECONDS = 2.0
+_PROBE_SECONDS = 30.0
+
+
+def rescue_cluster(
+    context: typer.Context,
+    lost: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[NODE_OR_DISK]...",
+            help="Names of lost nodes, or IDs of lost disks. Without any, only etcd is rescued.",
+            show_default=False,
+        ),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for etcd and the MDS.")] = 900.0,
+) -> None:
+    """Declare nodes or disks permanently lost, and rebuild etcd and the data from what is left.
+
+    The survivors may lack the last writes. The command shows what is affected, and asks before each change.
+    """
+    kubectl: Kubectl = context.obj
+    container = wait_for_mds(kubectl, lost or (), is_confirmed=yes, timeout=timeout)
+    if not lost:
+        say("etcd has a majority. Follow the recovery with `kubectl curve status --wait 3600`.")
+        return
+    command = [*kubectl.build_curve_command(), "rescue", *(["--yes"] if yes else []), "--", *lost]
+    kubectl.stop_proxy()
+    sys.exit(processes.execute_interactively(kubectl.options, container, command, is_binary=False))
+
+
+def wait_for_mds(kubectl: Kubectl, lost: Collection[str], *, is_confirmed: bool, timeout: float) -> Container:
+    """Return a container from which an MDS leader answers, after restarting etcd from a survivor if that is needed.
+
+    Raises:
+        FailedPrecondition: No etcd member has survived.
+        DeadlineExceeded: No MDS has answered within `timeout` seconds.
+    """
+    deadline = time.monotonic() + timeout
+    is_ordered = False
+    last_message = ""
+    while True:
+        try:
+            container = kubectl.choose_container(kubectl.list_driver_pods())
+            kubectl.execute(container, ["curve", "metadata", "status"], timeout=_PROBE_SECONDS)
+            return container
+        except PermissionDenied:
+            raise
+        except CurveError as error:
+            message = error.what
+        # The status is read again each time, because the operator itself may have been on a lost node.
+        if cluster := _find_cluster(kubectl):
+            status = read_status(ClusterStatus, cluster.status)
+            if not is_ordered and (survivor := choose_survivor(status, lost)):
+                _order_restart(kubectl, cluster, status, survivor, is_confirmed=is_confirmed)
+                is_ordered = True
+                deadline = time.monotonic() + timeout
+                continue
+            if status.etcd_outage is not None:
+                message = status.message
+        if time.monotonic() >= deadline:
+            raise DeadlineExceeded(
+                f"cannot rescue the cluster, because no MDS has answered within {timeout:g} seconds: {message}",
+                todo="Delete the lost Nodes, so that their pods start elsewhere. Then repeat the command",
+            )
+        if message != last_message:
+            say(f"Waiting for the MDS: {message}", err=True)
+            last_message = message
+        time.sleep(_POLL_SECONDS)
+
+
+def _find_cluster(kubectl: Kubectl) -> CurveCluster | None:
+    """Return the cluster of the namespace, or None if its etcd is not the operator's to restart."""
+    clusters = kubectl.list_optional(CurveCluster, kubectl.namespace)
+    if len(clusters) > 1:
+        raise FailedPrecondition(
+            f"cannot rescue etcd, because the namespace {kubectl.namespace} has several CurveClusters",
+            todo=f"Set the annotation {names.ANNOTATION_RECREATE_ETCD} as docs/how-to/recover-metadata.md describes",
+        )
+    return clusters[0] if clusters else None
+
+
+def choose_survivor(status: ClusterStatus, lost: Collection[str]) -> str:
+    """Return the member from which etcd must be restarted, or "" if it need not be, or none is known to run yet.
+
+    Raises:
+        FailedPrecondition: All members were on the `lost` nodes.
+    """
+    if status.etcd_outage is None:
+        return ""
+    voters = [each for each in status.etcd_members if each.state == "Voter"]
+    remaining = {each.name for each in voters if each.node not in lost}
+    if not remaining:
+        raise FailedPrecondition(
+            "cannot rescue etcd, because all its members were on the lost nodes",
+            todo="Recreate it empty and restore a metadata backup (docs/how-to/recover-metadata.md). Then repeat the "
+            "command",
+        )
+    survivors = [name for name in status.etcd_outage.survivors if name in remaining]
+    # A majority that is running forms a quorum by itself.
+    return survivors[0] if 0 < 2 * len(survivors) <= len(voters) else ""
+
+
+def _order_restart(
+    kubectl: Kubectl, cluster: CurveCluster, status: ClusterStatus, survivor: str, *, is_confirmed: bool
+) -> None:
+    assert status.etcd_outage is not None
+    say(*_describe_restart(status, survivor))
+    if not is_confirmed:
+        confirm("Restart etcd from this member?")
+    kubectl.annotate(cluster, {names.ANNOTATION_RECREATE_ETCD: f"{status.etcd_outage.token}.{survivor}"})
+
+
+def _describe_restart(status: ClusterStatus, survivor: str) -> Sequence[str]:
+    places = {each.name: f"{each.name} on {each.node}" if each.node else each.name for each in status.etcd_members}
+    others = ", ".join(place for name, place in places.items() if name != survivor)
+    return (
+        f"etcd has lost its majority. It will be restarted from {places[survivor]}.",
+        f"These members will be removed permanently: {others}.",
+        "The MDS then restores the latest changes of the metadata from the disks.",
+    )
