@@ -94,6 +94,7 @@ _CLUSTER_PARTS = {
     "local-volumes": _e2e("local_databases", "local_volumes"),
     "backups": _e2e("namespace_restore", "velero"),
     "lost-cluster": _e2e("lost_cluster"),
+    "rescue": _e2e("rescue"),
     "standby": _e2e("standby_site"),
     "migration": _e2e("migration"),
     "oldest": _e2e("oldest_kubernetes"),
