@@ -61,6 +61,22 @@ class SimulatedCluster:
     def add_nodes(self, *node_names: str) -> None:
         self.world.nodes.extend(Node(name, {}) for name in node_names)
 
+    def rescue_without(self, *node_names: str) -> None:
+        """Delete nodes, and do what the MDS does when their disks are declared lost."""
+        world = self.world
+        world.nodes = [node for node in world.nodes if node.name not in node_names]
+        lost = {daemon_id for daemon_id, daemon in self._daemons.items() if daemon.node in node_names}
+        for daemon_id in lost:
+            statefulset = self._daemons[daemon_id].statefulset
+            world.run(statefulset, ready=False)
+            world.retire(daemon_id)
+            # An empty disk in the same place starts anew, and registers under a new ID.
+            del self._running_templates[statefulset]
+            self._daemons[daemon_id] = Daemon("", "")
+        for key, copyset in self.copysets.items():
+            (survivor,) = set(copyset.members) - lost
+            self.copysets[key] = replace(copyset, members=(survivor,), leader=survivor)
+
     def run(self, rounds: int = 100) -> None:
         """Alternate between a reconcile and the schedulers until nothing changes, but at most `rounds` times."""
         for _ in range(rounds):
@@ -120,6 +136,9 @@ class SimulatedCluster:
         registered = {view.id: view for view in world.mds.chunkservers}
         for name in [name for kind, name in world.objects if kind == "StatefulSet"]:
             statefulset = world.objects["StatefulSet", name]
+            node = statefulset["metadata"]["annotations"].get(names.ANNOTATION_NODE)
+            if node and all(each.name != node for each in world.nodes):
+                continue
             if not self._is_outdated(name):
                 statefulset["status"]["observedGeneration"] = statefulset["metadata"]["generation"]
                 continue
@@ -185,11 +204,22 @@ class SimulatedCluster:
 
     def _run_schedulers(self) -> bool:
         """Carry out one round of the schedulers' steps, and return whether there were any."""
+        self._add_missing_replicas()
         view = self._scheduler_view()
         steps = [*drain(view), *spread(view), *balance(view, 0.05)]
         for step in steps:
             self._carry_out(step)
         return bool(steps)
+
+    def _add_missing_replicas(self) -> None:
+        views = {each.id: each for each in self.world.mds.chunkservers}
+        for key, copyset in self.copysets.items():
+            members = copyset.members
+            for each in views.values():
+                is_free = _pool_id(each.meta) == key[0] and all(views[one].zone != each.zone for one in members)
+                if len(members) < REPLICAS and is_free and not each.draining:
+                    members += (each.id,)
+            self.copysets[key] = replace(copyset, members=members)
 
     def _carry_out(self, step: Step) -> None:
         copyset = self.copysets[step.copyset]
