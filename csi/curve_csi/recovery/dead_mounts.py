@@ -53,7 +53,7 @@ class DeadMountRecovery:
         self._cluster = cluster
         self._objects = objects
         self._grace_period = grace_period
-        self._mounts: set[_Mount] = set()
+        self._mounts: set[_Mount] | None = None
         self._unopened: set[_UnopenedVolume] = set()
         self._due: dict[str, _Examination] = {}
         """The next examination of each suspect node."""
@@ -62,7 +62,8 @@ class DeadMountRecovery:
         """Look for pods with dead mounts on the nodes where the MDS's state suggests them, and delete those pods.
 
         A node is examined some time after it has lost a file system mount, or has got a volume that is attached but not
-        open. Raises CurveError.
+        open. All nodes are examined once at first, because mounts may have been ended before this process could see
+        them, for example by a rescue. Raises CurveError.
         """
         now = self._cluster.clock.monotonic()
         nodes = inventory.nodes.values()
@@ -73,7 +74,10 @@ class DeadMountRecovery:
             for each in node.volumes
             if not each.opened
         }
-        lost_a_mount = {each.node for each in self._mounts - mounts}
+        if self._mounts is None:
+            lost_a_mount = {each.name for each in await self._objects.nodes()}
+        else:
+            lost_a_mount = {each.node for each in self._mounts - mounts}
         got_unopened_volume = {each.node for each in unopened - self._unopened}
         for name in lost_a_mount | got_unopened_volume:
             soon = now + self._grace_period

@@ -71,6 +71,9 @@ class KubeObjects:
     async def node(self, name: str) -> Node | None:
         return await self._kube.get(Node, name)
 
+    async def nodes(self) -> list[Node]:
+        return await self._kube.list_all(Node, only_metadata=True)
+
     async def leases(self) -> list[Lease]:
         return await self._kube.list_all(Lease, _KUBELET_LEASES)
 

@@ -261,6 +261,12 @@ async def test_undeletable_pod_does_not_block_failover_of_other_volumes(world: F
     assert {reason for name, reason in world.reasons if name == "protected"} == {"CurvePodNotMoved"}
 
 
+async def test_mount_that_ended_before_the_controller_started_is_found(world: FakeCluster) -> None:
+    world.pod("fs")
+    await world.watch(world.dead_mounts, 30)
+    assert not world.has_pod
+
+
 async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: FakeCluster) -> None:
     world.pod("block", name="protected")
     world.pod("block")
