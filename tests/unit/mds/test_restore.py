@@ -24,6 +24,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.mds import feature_level
+from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.restore import filesystems, load_backup, procedure
 from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
 from curve_storage.mds.restore.segments import SegmentLayout
@@ -35,6 +36,7 @@ from curve_storage.mds.state.records import (
     FilesystemRecord,
     LevelRecord,
     MountRecord,
+    PendingRescue,
     RestoreRecord,
     SegmentRecord,
     decode,
@@ -44,7 +46,7 @@ from curve_storage.mds.state.records import (
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING, RETIRED
-from curve_storage.mds.view.reports import DiskState
+from curve_storage.mds.view.reports import DiskState, ReplicaReport
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.facts import VolumeFacts
 from curve_storage.mds.volumes.opening import OpenedVolume
@@ -539,6 +541,91 @@ async def hide_copyset(scene: RestoreHarness, *, disks_in_backup: bool = True) -
     for disk in cluster.disks[3:]:
         disk.up = False
     return backup, volume
+
+
+async def test_restart_of_etcd_from_a_minority_begins_a_restore_that_a_later_leader_continues(
+    scene: RestoreHarness,
+) -> None:
+    await scene.term.start(background=False, is_rolled_back=True)
+    await scene.cluster.lead()
+    await scene.cluster.beats(2)
+    with pytest.raises(Unavailable, match="being restored"):
+        await scene.term.version_guard.wait_confirmed(0)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("disks_in_backup", [True, False])
+async def test_restore_reports_lost_disks_that_may_have_held_an_unknown_copyset_instead_of_waiting(
+    scene: RestoreHarness, disks_in_backup: bool
+) -> None:
+    backup, _ = await hide_copyset(scene, disks_in_backup=disks_in_backup)
+    await scene.load(backup)
+    await lost_disks.declare_lost(scene.term.context, [4, 5, 6])
+    await asyncio.wait_for(scene.term.restore.run_once(), 60)
+    assert ("chunkservers_skipped", 0) in scene.found
+
+
+@pytest.mark.virtual_time
+async def test_copyset_that_the_backup_lacks_is_rescued_during_the_restore(scene: RestoreHarness) -> None:
+    await scene.load(dict(scene.cluster.pairs))
+    survivor = scene.cluster.disks[0]
+    survivor.replicas[1, 9] = ReplicaReport(leader=False, term=3, epoch=2, voters=(1, 7, 8))
+    survivor.state.lost = frozenset({7, 8})
+    await survivor.beat(obey=False)
+    restoring = asyncio.create_task(scene.term.restore.run_once())
+    await asyncio.sleep(1)
+    await scene.term.rescue.run_once()
+    restoring.cancel()
+    assert [order.copyset for order in scene.term.rescue.orders_for(survivor.id)] == [(1, 9)]
+
+
+async def mark_as_rescued(scene: RestoreHarness) -> None:
+    context = scene.term.context
+    records = [
+        msgspec.structs.replace(each, rescue=PendingRescue(1, 1, 1)) for each in context.tables.copysets.values()
+    ]
+    await context.state.commit_in_batches(records)
+
+
+async def test_survivors_that_lack_the_latest_changes_neither_delete_nor_revert_a_volume(scene: RestoreHarness) -> None:
+    extended = (await scene.opened("/extended")).entry.id
+    lagging = copy.deepcopy(scene.copysets)
+    await scene.term.namespace.extend("/extended", 0, 2 * GiB)
+    await scene.term.facts.record(extended, 8)
+    created = await scene.opened("/created")
+    segment = await scene.write(created, 0, 0)
+    await scene.load(dict(scene.cluster.pairs))
+    scene.copysets = lagging
+    await mark_as_rescued(scene)
+    await scene.term.restore.run_once()
+    tables = scene.term.context.tables
+    assert tables.entries[extended].size == 2 * GiB and not tables.entries[created.entry.id].is_deleted
+    assert scene.term.segments.get(created.entry.id, 0) == segment
+
+
+async def test_segment_keeps_its_data_although_one_survivor_has_missed_its_allocation(scene: RestoreHarness) -> None:
+    opened = await scene.opened("/a")
+    backup = dict(scene.cluster.pairs)
+    segment = await scene.write(opened, 0, 0)
+    await scene.load(backup)
+    for copyset in scene.copysets.values():
+        for part in copyset.segments:
+            part.allocated &= ~2
+    await mark_as_rescued(scene)
+    await scene.term.restore.run_once()
+    assert scene.term.segments.get(opened.entry.id, 0).chunks()[0] == segment.chunks()[0]
+
+
+async def test_writer_cannot_open_a_rescued_volume_between_the_restore_and_its_fencing(scene: RestoreHarness) -> None:
+    backup = dict(scene.cluster.pairs)
+    opened = await scene.opened("/a")
+    await scene.write(opened, 0, 0)
+    await scene.load(backup)
+    await mark_as_rescued(scene)
+    await scene.term.restore.run_once()
+    assert scene.term.context.tables.entries[opened.entry.id].epoch > opened.entry.epoch
+    with pytest.raises(Unavailable, match="rescue"):
+        await scene.term.opener.open("/a", 0, epoch=opened.entry.epoch, write=True, client="c", timeout=1)
 
 
 async def start_disks(cluster: Cluster, *numbers: int) -> None:

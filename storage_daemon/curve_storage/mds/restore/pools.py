@@ -22,7 +22,8 @@ from msgspec.structs import replace
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view.reports import ClusterMonitor
+from curve_storage.mds.view.operations import LeaderReport
+from curve_storage.mds.view.reports import ClusterMonitor, ReplicaReport
 from curve_storage.model.pool_names import local_pool_name, split_pool_name
 
 
@@ -48,7 +49,10 @@ def lost_with_unknown_contents(tables: Tables) -> list[CopysetKey]:
 
 
 def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:
-    """Return the records to store for the unrecorded copysets that have a leader. Each pool precedes its copysets."""
+    """Return the records to store for the unrecorded copysets that have a leader, or that need a rescue.
+
+    Each pool precedes its copysets.
+    """
     new_copysets = _recover_copysets(tables, monitor)
     new_pools = {
         pool_id: _recover_pool(tables, monitor, copysets)
@@ -70,10 +74,10 @@ def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]
 
 
 def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list[CopysetRecord]]:
-    """Build the records of the unrecorded copysets from their leaders' reports, and return them by pool ID."""
+    """Build the records of the unrecorded copysets from their members' reports, and return them by pool ID."""
     by_pool: dict[int, list[CopysetRecord]] = {}
     for pool_id, copyset_id in unrecorded(tables, monitor):
-        if (report := monitor.leaders.get((pool_id, copyset_id))) is not None:
+        if (report := _find_membership(tables, monitor, (pool_id, copyset_id))) is not None:
             members = tuple(sorted(report.voters))
             # With `established`, a missing replica counts as lost, instead of being created empty.
             copyset = CopysetRecord(pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=True)
@@ -81,18 +85,31 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
     return by_pool
 
 
+def _find_membership(tables: Tables, monitor: ClusterMonitor, key: CopysetKey) -> LeaderReport | ReplicaReport | None:
+    """Return the report with a copyset's members: its leader's, or the newest if a voter was declared lost.
+
+    Such a copyset may get a leader only through a rescue, which needs its record.
+    """
+    if key in monitor.leaders:
+        return monitor.leaders[key]
+    reports = (monitor.servers[holder].replicas[key] for holder in sorted(monitor.holders[key]))
+    newest = max(reports, key=lambda report: report.epoch)
+    return None if tables.lost.isdisjoint((*newest.voters, *newest.outgoing)) else newest
+
+
 def _recover_pool(tables: Tables, monitor: ClusterMonitor, copysets: list[CopysetRecord]) -> PoolRecord:
     """Build the record of the pool to which these recovered copysets belong, without counting them yet."""
     first = copysets[0]
-    # A leader has sent heartbeats, so it is registered. Its registration has the pool's name and kind.
-    leader = tables.chunkservers[monitor.leaders[first.pool, first.id].leader]
+    # A member that has sent heartbeats is registered. Its registration has the pool's name and kind.
+    key = (first.pool, first.id)
+    member = tables.chunkservers[monitor.leaders[key].leader if key in monitor.leaders else min(monitor.holders[key])]
     # A single copyset can be in the middle of a change, so take the most common number of members, and the most zones.
     [(replicas, _)] = Counter(len(each.members) for each in copysets).most_common(1)
     zones = max(count_zones(tables, each.members) for each in copysets)
     return PoolRecord(
         id=first.pool,
-        name=leader.pool,
-        kind=leader.kind,
+        name=member.pool,
+        kind=member.kind,
         replicas=replicas,
         zones=min(zones, replicas),
         copysets=0,
@@ -106,7 +123,8 @@ def _recover_pool(tables: Tables, monitor: ClusterMonitor, copysets: list[Copyse
 def count_zones(tables: Tables, chunkservers: Iterable[int]) -> int:
     """Return the number of zones that chunkservers span. One that is not registered counts as a zone of its own."""
     registered = tables.chunkservers
-    return len({registered[each].zone if each in registered else each for each in chunkservers})
+    # A rescue makes a record without a zone for a lost disk that the backup lacks.
+    return len({(each in registered and registered[each].zone) or each for each in chunkservers})
 
 
 def _find_replaced(pools: dict[int, PoolRecord]) -> set[int]:

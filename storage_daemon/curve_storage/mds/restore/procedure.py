@@ -9,6 +9,8 @@
 
 Every step is idempotent, and a new leadership term starts again from step 1.
 
+A *rescue* (see `mds.rescue`) runs at the same time, and makes the copysets answer whose other disks are declared lost.
+
 Writers continue meanwhile. They can only use segments that the inventory lists, because nothing is allocated during a
 restore. They are fenced only if that is uncertain, above all if copysets were skipped.
 
@@ -185,15 +187,17 @@ class RestoreProcedure:
             self._silent = silent_chunkservers.find_awaited(
                 context.tables, context.monitor, *self._version_guard.latest_topology()
             )
-            if not (leaderless or self._silent) or self._skips_unreachable():
+            awaited = [each for each in self._silent if each not in context.tables.lost]
+            if not (leaderless or awaited) or self._skips_unreachable():
                 return
             if leaderless:
                 await self._wait_for(dict.fromkeys(leaderless, "no leader"))
                 continue
             self.status = (
-                f"waiting for chunkservers {_ids(self._silent)}, which may hold copysets that were added after the "
-                "backup. Start them. If they are permanently lost or were retired: curve metadata restore --in-place "
-                f"--skip-unreachable{self._context.suggest_rescue()}"
+                f"waiting for chunkservers {_ids(awaited)}, which may hold copysets that were added after the backup. "
+                "Start them. If they are permanently lost: curve rescue DISK_OR_NODE... To continue without them for "
+                "now, or if they were retired: curve metadata restore --in-place "
+                "--skip-unreachable"
             )
             await asyncio.sleep(_POLL_INTERVAL)
 
@@ -204,8 +208,9 @@ class RestoreProcedure:
         """Report in `status` which copysets do not answer and why, and pause before the next attempt."""
         self.status = (
             f"waiting for the inventory of copysets {list_copysets(sorted(copysets))} ({copysets[min(copysets)]}). "
-            "Start their chunkservers. If a majority of them is permanently lost: curve metadata restore --in-place "
-            f"--skip-unreachable{self._context.suggest_rescue()}"
+            "Start their chunkservers. If they are permanently lost: curve rescue DISK_OR_NODE... To continue without "
+            "them for now: curve metadata restore --in-place "
+            "--skip-unreachable"
         )
         await asyncio.sleep(_POLL_INTERVAL)
 

@@ -149,7 +149,8 @@ class SegmentLayout:
         """Return the segments of one index that exist in the copysets. A found one replaces its recorded version."""
         segments = [self._with_birth(each) for each in recorded if each.first_chunk not in self._traces.found]
         segments += [each.record for each in found if not self._is_failed_allocation(each)]
-        if self._has_skipped:
+        # The survivor of a rescued copyset may have missed an allocation, which the rescue then repeats.
+        if self._has_skipped or self._tables.rescuing:
             return segments
         # All copysets have answered, so a segment that none has reported does not exist. This happens if the backup is
         # newer than the disks, because all machines were reverted to snapshots. A lost copyset reports nothing, but its
@@ -183,6 +184,9 @@ class SegmentLayout:
         """Return whether a segment was never completely allocated, so that no client can have been told of it."""
         # The missing chunks may be in a skipped copyset, or be still to come from an unfinished clone or rollback.
         may_lack_chunks = self._has_skipped or self._assigner.is_pending(found.record)
+        # Data proves that the allocation was complete, although the survivor of a rescued copyset has missed it.
+        if self._tables.rescuing and self._traces.has_data[found.record.first_chunk]:
+            return False
         return not found.has_all_chunks and not may_lack_chunks
 
     def _may_be_incomplete(self, found: FoundSegment) -> bool:

@@ -8,6 +8,9 @@ For example, the copysets of a pool have three replicas in three zones. If only 
 each copyset has a member in another zone, which has reported it. If a chunkserver in zone C is silent too, the restore
 waits for all of them.
 
+A disk that was declared *lost* never reports. It counts as silent all the same if it was in use when the metadata was
+lost, so that the restore reports what it may have held.
+
 `tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began.
 """
 
@@ -37,13 +40,21 @@ def find_awaited(
         awaited |= latest_chunkservers - reported
 
     # Nothing is known about these, so they may be in any pool and zone.
-    unregistered = latest_chunkservers - tables.chunkservers.keys()
+    unregistered = {each for each in latest_chunkservers if not _has_registered(tables, each)}
+    recently_lost = (latest_chunkservers & tables.lost) - unregistered
     for pool in tables.pools.values():
-        silent = (_chunkservers_of(tables, pool) | unregistered) - reported
+        lost = {each for each in recently_lost if tables.chunkservers[each].place == pool.place}
+        silent = (_chunkservers_of(tables, pool) | lost | unregistered) - reported
         could_hold_copyset = len(silent) >= pool.replicas and count_zones(tables, silent) >= pool.zones
         if could_hold_copyset:
             awaited |= silent
     return sorted(awaited)
+
+
+def _has_registered(tables: Tables, chunkserver: int) -> bool:
+    """Return whether a chunkserver has a record with its place. A rescue makes an empty one for an unknown disk."""
+    record = tables.chunkservers.get(chunkserver)
+    return record is not None and bool(record.server)
 
 
 def _find_reported(monitor: ClusterMonitor) -> set[int]:

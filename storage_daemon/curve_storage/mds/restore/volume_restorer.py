@@ -5,6 +5,7 @@ include its *facts*, the copy of its records that a few copysets, its *homes*, k
 `segments`, and this module does the I/O.
 
     skipped copyset  It does not answer, and the administrator has chosen to continue without it.
+    rescued copyset  It continues from one replica, which may lack the latest facts (`tables.rescuing`).
     found segment    The copysets have it, and the backup has no record of it that can be trusted (`traces.found`).
     finding          A record that an administrator must review after the restore.
     epoch            The number by which the copysets reject (*fence*) a volume's earlier writers.
@@ -74,6 +75,7 @@ class VolumeRestorer:
         self._inventory = inventory
         self._is_only_local = is_only_local
         self._has_skipped = has_skipped
+        self._may_lack_facts = has_skipped or bool(context.tables.rescuing)
 
     async def read_facts(self) -> dict[int, VolumeFacts]:
         """Return the facts of all volumes by ID, as they are to be stored."""
@@ -84,17 +86,17 @@ class VolumeRestorer:
         # that some of them must have known it. `traces_of` is a defaultdict, so the assignment adds empty traces.
         for entry in tables.entries.values():
             if not (entry.directory or entry.id in traces_of):
-                traces_of[entry.id].deleted = not self._has_skipped and volumes.must_have_traces(tables, entry)
+                traces_of[entry.id].deleted = not self._may_lack_facts and volumes.must_have_traces(tables, entry)
         restored = {}
         async for volume in cooperatively(sorted(traces_of), 20):
-            facts = volumes.latest_facts(tables, volume, traces_of[volume], has_skipped=self._has_skipped)
+            facts = volumes.latest_facts(tables, volume, traces_of[volume], has_skipped=self._may_lack_facts)
             if facts is None:
                 continue
             if traces_of[volume].deleted:
                 # Copysets learn of a removal only when it is permanent, and have then deleted some of the chunks.
                 entry = replace(self._namespace.as_trashed(facts.entry, facts.path), status=DELETING)
                 facts = VolumeFacts(entry, facts.path, [], [])
-            elif self._has_skipped and facts.entry.parent == TRASH_ID and facts.entry.status != DELETING:
+            elif self._may_lack_facts and facts.entry.parent == TRASH_ID and facts.entry.status != DELETING:
                 # Its recovery may be recorded in a skipped copyset, so it gets the whole retention time again.
                 facts.entry = replace(facts.entry, deleted_ms=context.now_ms())
             restored[volume] = facts
@@ -102,7 +104,7 @@ class VolumeRestorer:
             # These checks compare volumes with each other, so they need the facts of all. A group snapshot that looks
             # incomplete is kept if copysets were skipped, because those may have the missing facts.
             volumes.settle_references(facts, restored)
-            if not self._has_skipped:
+            if not self._may_lack_facts:
                 volumes.hide_partial_groups(facts, restored)
         return restored
 
@@ -183,18 +185,22 @@ class VolumeRestorer:
     async def _fence(self, entry: EntryRecord, traces: VolumeTraces, *, is_ambiguous: bool) -> EntryRecord:
         """Send a volume's epoch to the copysets that may lack it, and return the volume.
 
-        The volume first gets a new epoch, which forces its writer to open it again, in three cases:
+        The volume first gets a new epoch, which forces its writer to open it again, in four cases:
 
         - Copysets were skipped, so the writer may use segments that the restore has not seen.
         - `is_ambiguous` is set: the restore has chosen between several allocations, and the writer may know another.
         - A copyset has seen a higher epoch than the facts have, so there is a writer that the facts do not describe.
+        - One of its copysets is being rescued. It then cannot be opened until the rescue has fenced its holder too.
         """
         context = self._context
         # The copysets of found segments get the epoch even if it does not change. Such a segment may be left from a
         # failed allocation, which the MDS never recorded, so that it has not sent the later epochs there.
         copysets = {key for parts in traces.found.values() for key in parts}
+        used = copysets.union(context.tables.copysets_with_layers(entry.id))
+        if is_rescued := not used.isdisjoint(context.tables.rescuing):
+            entry = replace(entry, needs_repair=True)
         may_lack_segments = self._has_skipped and (is_local_pool(entry.pool) or not self._is_only_local)
-        if may_lack_segments or is_ambiguous or traces.epoch > entry.epoch:
+        if is_rescued or may_lack_segments or is_ambiguous or traces.epoch > entry.epoch:
             entry = volumes.with_new_epoch(entry, context.next_epoch(max(entry.epoch, traces.epoch)))
             # A new epoch must reach every copyset that has a segment of the volume or of its snapshots (*layers*).
             copysets.update(context.tables.copysets_with_layers(entry.id))
@@ -210,7 +216,7 @@ class VolumeRestorer:
         home = self._context.tables.homes.get(volume, HomeRecord(volume=volume))
         # If the backup knows of newer facts than were found, a skipped copyset may still have them. The backup's
         # version then stays, so that `volumes.latest_facts` keeps preferring the backup to the older facts.
-        if traces.version >= home.version or not self._has_skipped:
+        if traces.version >= home.version or not self._may_lack_facts:
             home = replace(home, version=traces.version, digest=digest_of(traces.facts))
         return replace(home, copysets=tuple(dict.fromkeys((*home.copysets, *sorted(traces.homes)))))
 
