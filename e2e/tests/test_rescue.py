@@ -27,6 +27,7 @@ from testkit.testcluster.progress import Progress
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 GUIDE = ("recover-from-node-failure", "Rescue the cluster after losing most nodes or disks")
+LAST_STEPS = ("kubectl curve fs fsck", "kubectl curve rescue --accept", "kubectl curve status")
 WRITERS = ("stays", "moves")
 """Each has a database and a directory of the shared PVC. The first runs on the node that survives."""
 DATABASE = """
@@ -148,12 +149,12 @@ def test_cluster_is_rescued_from_one_node_and_then_upgraded(
         erase(node)
     names = " ".join(node.name for node in lost)
     arguments = {"rescue node-2 node-3": f"rescue --yes {names}", "node-2 node-3": names}
-    guides.follow(*GUIDE, arguments | {"kubectl curve rescue": ":", "kubectl curve status": ":"})
+    guides.follow(*GUIDE, arguments | {"kubectl curve": ":"})
     site.wait("the status names the command", lambda: "kubectl curve rescue" in site.status()["message"])
     assert "kubectl curve rescue" in plugin.findings()[0]["remedy"]
-    output = guides.follow(*GUIDE, arguments | {"kubectl curve status": ":"})
+    output = guides.follow(*GUIDE, arguments | dict.fromkeys(LAST_STEPS, ":"))
     print(output, f"rescued {time.time() - failed_at:.0f} s after the failure")
-    assert all(f"{DEFAULT}/{name}" in output for name in WRITERS)
+    assert all(f"{DEFAULT}/{name}" in output for name in (*WRITERS, "uploads"))
 
     await_writes(box, last)
     print(f"all pods write on one node {time.time() - failed_at:.0f} s after the failure")

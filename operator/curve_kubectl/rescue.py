@@ -7,6 +7,7 @@ pod. The command keeps no state of its own, so it can be repeated after an inter
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from collections.abc import Collection, Sequence
@@ -15,12 +16,16 @@ from typing import Annotated
 import typer
 
 from curve_kube.objects.custom import CurveCluster
+from curve_kube.objects.meta import KubeObject
+from curve_kube.objects.storage import PersistentVolume, PersistentVolumeClaim
 from curve_kubectl import processes
 from curve_kubectl.client import Kubectl
+from curve_kubectl.options import OutputOption
 from curve_kubectl.processes import Container
-from curve_operator import names
+from curve_operator import inventory, names
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.stored_status import read_status
+from curve_storage.cli.output import Format
 from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, PermissionDenied
 
@@ -34,25 +39,47 @@ def rescue_cluster(
         list[str] | None,
         typer.Argument(
             metavar="[NODE_OR_DISK]...",
-            help="Names of lost nodes, or IDs of lost disks. Without any, only etcd is rescued.",
+            help="Names of lost nodes, or IDs of lost disks. Without any, list the disks that are down.",
             show_default=False,
         ),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show what would happen. Needs a working etcd.")
+    ] = False,
+    accept: Annotated[
+        bool, typer.Option("--accept", help="Stop reporting the rescued data, after you have checked it.")
+    ] = False,
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for etcd and the MDS.")] = 900.0,
+    output: OutputOption = Format.TABLE,
 ) -> None:
     """Declare nodes or disks permanently lost, and rebuild etcd and the data from what is left.
 
     The survivors may lack the last writes. The command shows what is affected, and asks before each change.
     """
     kubectl: Kubectl = context.obj
-    container = wait_for_mds(kubectl, lost or (), is_confirmed=yes, timeout=timeout)
-    if not lost:
-        say("etcd has a majority. Follow the recovery with `kubectl curve status --wait 3600`.")
-        return
-    command = [*kubectl.build_curve_command(), "rescue", *(["--yes"] if yes else []), "--", *lost]
+    lost = lost or []
+    if dry_run or accept:
+        container = kubectl.choose_container(kubectl.list_driver_pods())
+    else:
+        container = wait_for_mds(kubectl, lost, is_confirmed=yes, timeout=timeout)
+    # `curve rescue` names the PVCs of block volumes, but knows only the file systems of shared ones.
+    if lost and output is Format.TABLE and (claims := _list_shared_claims(kubectl, container, lost)):
+        say("Affected shared PVCs:", *(f"  {name}" for name in claims), "")
+    flags = [flag for flag, is_set in (("--yes", yes), ("--dry-run", dry_run), ("--accept", accept)) if is_set]
+    command = [*kubectl.build_curve_command(), "rescue", *flags, f"--output={output.value}", "--", *lost]
     kubectl.stop_proxy()
     sys.exit(processes.execute_interactively(kubectl.options, container, command, is_binary=False))
+
+
+def _list_shared_claims(kubectl: Kubectl, container: Container, lost: Sequence[str]) -> list[str]:
+    """Return the PVCs in the file systems that lose their quorum without the `lost` nodes or disks."""
+    preview = kubectl.execute(container, ["curve", "rescue", "--dry-run", "--output=json", "--", *lost], timeout=120)
+    prefixes = tuple(f"{each['name']}/" for each in json.loads(preview)["filesystems"])
+    kinds: tuple[type[KubeObject], ...] = (PersistentVolume, PersistentVolumeClaim)
+    objects = [*kubectl.list_driver_pods(), *(each for kind in kinds for each in kubectl.list_optional(kind, ""))]
+    claims = inventory.convert(objects, kubectl.namespace).claims
+    return sorted(f"{each.namespace}/{each.name}" for each in claims if each.path.startswith(prefixes))
 
 
 def wait_for_mds(kubectl: Kubectl, lost: Collection[str], *, is_confirmed: bool, timeout: float) -> Container:
@@ -131,7 +158,7 @@ def _order_restart(
     kubectl: Kubectl, cluster: CurveCluster, status: ClusterStatus, survivor: str, *, is_confirmed: bool
 ) -> None:
     assert status.etcd_outage is not None
-    say(*_describe_restart(status, survivor))
+    say(*_describe_restart(status, survivor), err=True)
     if not is_confirmed:
         confirm("Restart etcd from this member?")
     kubectl.annotate(cluster, {names.ANNOTATION_RECREATE_ETCD: f"{status.etcd_outage.token}.{survivor}"})
