@@ -152,7 +152,7 @@ def test_cluster_is_rescued_from_one_node_and_then_upgraded(
     guides.follow(*GUIDE, arguments | {"kubectl curve": ":"})
     site.wait("the status names the command", lambda: "kubectl curve rescue" in site.status()["message"])
     assert "kubectl curve rescue" in plugin.findings()[0]["remedy"]
-    output = guides.follow(*GUIDE, arguments | dict.fromkeys(LAST_STEPS, ":"))
+    output = guides.follow(*GUIDE, arguments | dict.fromkeys(("kubectl delete", *LAST_STEPS), ":"))
     print(output, f"rescued {time.time() - failed_at:.0f} s after the failure")
     assert all(f"{DEFAULT}/{name}" in output for name in (*WRITERS, "uploads"))
 
