@@ -50,6 +50,9 @@ def rescue_cluster(
     accept: Annotated[
         bool, typer.Option("--accept", help="Stop reporting the rescued data, after you have checked it.")
     ] = False,
+    accept_loss: Annotated[
+        str, typer.Option(metavar="VOLUME", help="Replace the lost data of this volume and its snapshots with zeros.")
+    ] = "",
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait for etcd and the MDS.")] = 900.0,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -59,7 +62,7 @@ def rescue_cluster(
     """
     kubectl: Kubectl = context.obj
     lost = lost or []
-    if dry_run or accept:
+    if dry_run or accept or accept_loss:
         container = kubectl.choose_container(kubectl.list_driver_pods())
     else:
         container = wait_for_mds(kubectl, lost, is_confirmed=yes, timeout=timeout)
@@ -67,6 +70,7 @@ def rescue_cluster(
     if lost and output is Format.TABLE and (claims := _list_shared_claims(kubectl, container, lost)):
         say("Affected shared PVCs:", *(f"  {name}" for name in claims), "")
     flags = [flag for flag, is_set in (("--yes", yes), ("--dry-run", dry_run), ("--accept", accept)) if is_set]
+    flags += [f"--accept-loss={accept_loss}"] if accept_loss else []
     command = [*kubectl.build_curve_command(), "rescue", *flags, f"--output={output.value}", "--", *lost]
     kubectl.stop_proxy()
     sys.exit(processes.execute_interactively(kubectl.options, container, command, is_binary=False))
