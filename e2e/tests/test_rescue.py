@@ -126,7 +126,10 @@ def verify(box: KubeCluster, expected: dict[str, Written], failed_at: float) -> 
 
 def erase(node: ClusterNode) -> None:
     for entry in (node.data / "curve").iterdir():
-        shutil.rmtree(entry)
+        if entry.is_dir():
+            shutil.rmtree(entry)
+        else:
+            entry.unlink()
 
 
 def test_cluster_is_rescued_from_one_node_and_then_upgraded(
