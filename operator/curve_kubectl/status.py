@@ -25,7 +25,14 @@ from curve_storage.units import format_size
 
 _ACTIVITY_CONDITIONS = ("Progressing", "Reconciling")
 """The conditions that only say whether work is going on. Neither of their values is a problem."""
-_NEGATIVE_CONDITIONS = ("Stalled", "DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked")
+_NEGATIVE_CONDITIONS = (
+    "Stalled",
+    "DisksRemoved",
+    "MetaserversRemoved",
+    "DisksRefused",
+    "RolloutBlocked",
+    "DeletionBlocked",
+)
 """The conditions that report a problem when True. All others do so when False."""
 
 

@@ -7,7 +7,15 @@ from typing import ClassVar
 
 from msgspec import field
 
-from curve_kube.objects.meta import Condition, KubeObject, ObjectReference, Present, Record, Resource, is_true
+from curve_kube.objects.meta import (
+    Condition,
+    KubeObject,
+    ObjectReference,
+    Record,
+    Requirement,
+    Resource,
+    is_true,
+)
 
 
 class Taint(Record, frozen=True):
@@ -37,6 +45,7 @@ class NodeStatus(Record, frozen=True):
     conditions: tuple[Condition, ...] = ()
     node_info: NodeInfo = field(default_factory=NodeInfo)
     volumes_in_use: tuple[str, ...] = ()
+    allocatable: dict[str, str] = {}
 
 
 class Node(KubeObject, frozen=True):
@@ -97,10 +106,28 @@ class NetworkPolicy(KubeObject, frozen=True):
     resource: ClassVar[Resource] = Resource("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies")
 
 
-class QuotaSpec(Record, frozen=True):
-    """The spec of a ResourceQuota. With a `scope_selector`, it counts only some objects."""
+class ScopeRequirement(Record, frozen=True):
+    """One expression of a quota's selector, such as `PriorityClass In (high)`."""
 
-    scope_selector: Present | None = None
+    scope_name: str = ""
+    operator: str = ""
+    values: tuple[str, ...] = ()
+
+    def to_requirement(self) -> Requirement:
+        return Requirement(key=self.scope_name, operator=self.operator, values=self.values)
+
+
+class ScopeSelector(Record, frozen=True):
+    """The requirements that an object must all meet to count towards a quota."""
+
+    match_expressions: tuple[ScopeRequirement, ...] = ()
+
+
+class QuotaSpec(Record, frozen=True):
+    """The spec of a ResourceQuota. With `scopes` or a `scope_selector`, it counts only some objects."""
+
+    scopes: tuple[str, ...] = ()
+    scope_selector: ScopeSelector | None = None
 
 
 class QuotaStatus(Record, frozen=True):

@@ -10,6 +10,7 @@ from typing import ClassVar
 from msgspec import field
 
 from curve_kube.objects.meta import MIRROR_POD, Condition, KubeObject, ObjectMeta, Present, Record, Resource, is_true
+from curve_kube.objects.scheduling import Affinity, Toleration
 
 
 class ClaimSource(Record, frozen=True):
@@ -102,6 +103,13 @@ class ContainerPort(Record, frozen=True):
     container_port: int = 0
 
 
+class Resources(Record, frozen=True):
+    """The quantities that a container requests and may use, by the name of the resource."""
+
+    requests: dict[str, str | float] = {}
+    limits: dict[str, str | float] = {}
+
+
 class Container(Record, frozen=True):
     """The spec of a container."""
 
@@ -112,16 +120,7 @@ class Container(Record, frozen=True):
     ports: tuple[ContainerPort, ...] = ()
     volume_mounts: tuple[VolumeUse, ...] = ()
     volume_devices: tuple[VolumeUse, ...] = ()
-
-
-class Toleration(Record, frozen=True):
-    """A taint that a pod tolerates. An empty `key` or `effect` matches all, and None means no time limit."""
-
-    key: str = ""
-    operator: str = ""
-    value: str = ""
-    effect: str = ""
-    toleration_seconds: int | None = None
+    resources: Resources = field(default_factory=Resources)
 
 
 class PodSpec(Record, frozen=True):
@@ -132,6 +131,9 @@ class PodSpec(Record, frozen=True):
     containers: tuple[Container, ...] = ()
     volumes: tuple[PodVolume, ...] = ()
     tolerations: tuple[Toleration, ...] = ()
+    node_selector: dict[str, str] = {}
+    affinity: Affinity = field(default_factory=Affinity)
+    priority_class_name: str = ""
     image_pull_secrets: tuple[LocalReference, ...] = ()
 
 

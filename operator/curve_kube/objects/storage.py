@@ -10,6 +10,7 @@ from typing import ClassVar, Final
 from msgspec import field
 
 from curve_kube.objects.meta import Condition, KubeObject, LabelSelector, ObjectReference, Present, Record, Resource
+from curve_kube.objects.scheduling import VolumeAffinity
 
 _API: Final = "storage.k8s.io/v1"
 
@@ -75,7 +76,7 @@ class VolumeSpec(Record, frozen=True):
 
     csi: CsiSource | None = None
     host_path: Present | None = None
-    node_affinity: Present | None = None
+    node_affinity: VolumeAffinity | None = None
     claim_ref: ObjectReference | None = None
     capacity: StorageAmount = field(default_factory=StorageAmount)
     access_modes: tuple[str, ...] = ()

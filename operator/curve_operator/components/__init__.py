@@ -6,8 +6,7 @@ because no other daemon waits for them.
 
 `replica_server` and `pool_creation` have what chunkservers and metaservers share. `disruption_budget` plans the one
 PodDisruptionBudget of all daemons with data on a node, from their `availability`. `daemon_placement` computes where all
-daemons run. `local_pools` plans the chunkservers of local pools, after all components, and `local_rollout` their
-restarts.
+daemons run. `local_pools` plans the chunkservers of local pools, after all components.
 """
 
 from curve_operator.components import chunkserver, etcd, mds, metaserver, snapshotclone

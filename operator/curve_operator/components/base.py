@@ -31,6 +31,7 @@ from curve_operator.model.observed import (
 )
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings
+from curve_operator.planning.scheduling import Scheduler
 from curve_storage.wire.tls import SERVER_NAME
 
 CLUSTER_DOMAIN = "cluster.local"
@@ -52,6 +53,12 @@ class PlanContext:
     @cached_property
     def etcd(self) -> EtcdContext:
         return EtcdContext(self.settings, self.observed, self.layout, self.now)
+
+    @cached_property
+    def scheduler(self) -> Scheduler:
+        observed = self.observed
+        compromised = observed.compromised_nodes(self.settings.credentials)
+        return Scheduler(observed.nodes, observed.pods, observed.volume_affinities, observed.refusals, compromised)
 
     @cached_property
     def membership(self) -> MemberList:
@@ -97,7 +104,7 @@ class Progress(NamedTuple):
 
     Attributes:
         serves: Enough daemons are running for the component to work.
-        done: All daemons are running with the desired configuration.
+        done: All daemons are running with the desired configuration, except where their node prevents a restart.
     """
 
     serves: bool

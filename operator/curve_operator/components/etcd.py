@@ -194,6 +194,7 @@ def _plan_members(context: PlanContext, plan: Plan, *, is_membership_changing: b
         desired,
         observed.objects,
         gate=_find_restart_blocker(context, is_membership_changing=is_membership_changing),
+        scheduler=context.scheduler,
         pods=observed.pods_of,
         unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
         serving=observed.etcd.statuses,

@@ -11,26 +11,33 @@ failing until its disk is replaced or emptied.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 
+from curve_kube.objects.meta import Manifest
 from curve_kube.objects.pods import ContainerStatus, Pod
-from curve_kube.objects.workloads import PodDisruptionBudget
+from curve_kube.objects.workloads import PodDisruptionBudget, StatefulSet
 from curve_operator import names
 from curve_operator.components import chunkserver, snapshotclone
 from curve_operator.components.base import MAX_REASONS_SHOWN, PlanContext, Progress
-from curve_operator.components.local_rollout import START_TIMEOUT, is_running, plan_local_rollout
 from curve_operator.components.pool_creation import first_started
+from curve_operator.components.replica_server import CATCH_UP_DELAY
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
-from curve_operator.model.observed import pod_failure
+from curve_operator.model.observed import containers_ready, is_rolled_out, is_up, parse_time, pod_failure, ready_since
 from curve_operator.model.placement import Slot
 from curve_operator.planning import manifests
-from curve_operator.planning.rollout import plan_objects
+from curve_operator.planning.mds_spread import can_schedule
+from curve_operator.planning.rollout import Independence, plan_objects, plan_rollout
 from curve_storage.model.pool_names import DEFAULT_POOL
 from curve_storage.untrusted import shell_word
 
 CONDITION = "LocalPoolsReady"
 MAX_CREATIONS = 8
 """The most pools that one reconcile creates. Each takes seconds, during which the operator does nothing else."""
+START_TIMEOUT = timedelta(minutes=10)
+"""How long the operator waits for a local chunkserver that it has created or restarted."""
+MAX_FAILED_NODES = 2
+"""A rollout stops when the chunkservers of this many nodes have not come back, because the change is then suspect."""
 _SLOW_RESTARTS = 4
 """After this many restarts of a container, the kubelet waits more than a minute before the next."""
 
@@ -57,11 +64,85 @@ def plan_local_pools(context: PlanContext, plan: Plan, earlier: Mapping[str, Pro
         blocker = "the other daemons must be updated first"
     daemons = chunkserver.daemons_of(context.settings)
     desired = [*map(daemons.workload, slots), *(daemons.removed_workload(context, plan, item) for item in leaving)]
-    by_name = {each["metadata"]["name"]: each for each in desired}
-    plan_local_rollout(context, plan, by_name, retired=retired, blocker=blocker)
+    _plan_chunkservers(context, plan, desired, retired=retired, blocker=blocker)
     _plan_retries(context, plan, [slot for slot in slots if slot.name in retired])
     _plan_creation(context, plan, slots)
     _report(context, plan, slots, identities)
+
+
+def _plan_chunkservers(
+    context: PlanContext, plan: Plan, desired: Sequence[Manifest], *, retired: set[str], blocker: str
+) -> None:
+    """Plan the StatefulSets of the local chunkservers.
+
+    Args:
+        retired: The chunkservers whose disks have been given up. They never recover, so they are not waited for.
+        blocker: Why no node may have its turn now, or "".
+    """
+    observed = context.observed
+    nodes = {each["metadata"]["name"]: each["metadata"]["annotations"][names.ANNOTATION_NODE] for each in desired}
+    # From its restart until it serves again, a chunkserver is *unrecovered*.
+    unrecovered = {
+        name: since
+        for name in nodes
+        if (live := context.workload(name))
+        and (since := live.metadata.annotations.get(names.ANNOTATION_RESTARTED))
+        and name not in retired
+        and not _has_recovered(context, name)
+    }
+    running = {name for name in nodes if _is_running(context, name)}
+    starting = sorted(name for name, since in unrecovered.items() if context.now - parse_time(since) < START_TIMEOUT)
+    if starting:
+        plan.updating = True
+        plan.wait_for(f"{names.abbreviate(starting)} to recover from the restart with new settings")
+        gate = f"{starting[0]} must be ready first"
+    else:
+        gate = _find_failed_restarts(context, {nodes[name] for name in unrecovered}, {nodes[name] for name in running})
+    plan_rollout(
+        plan,
+        "local chunkserver(s)",
+        desired,
+        observed.objects,
+        gate=gate or blocker,
+        scheduler=context.scheduler,
+        pods=observed.pods_of,
+        unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
+        serving=running,
+        independence=Independence(unrecovered, context.now),
+    )
+
+
+def _find_failed_restarts(context: PlanContext, unrecovered_nodes: set[str], running_nodes: set[str]) -> str:
+    """Return why earlier restarts keep the next node from its turn, or "" if they do not."""
+    observed = context.observed
+    usable = {node.name for node in observed.nodes if can_schedule(node, context.settings.storage.pods)}
+    usable -= observed.compromised_nodes(context.settings.credentials)
+    failed = unrecovered_nodes & usable
+    working = (running_nodes & usable) - failed
+    # One failed node is passed over, since the fault may be its own, unless the next would be the last that works.
+    if len(failed) >= MAX_FAILED_NODES or (failed and len(working) <= 1):
+        return (
+            f"those on {names.abbreviate(sorted(failed))} have not recovered from their restart. Revert the "
+            "change, repair them, or cordon those nodes to go on without them"
+        )
+    return ""
+
+
+def _is_running(context: PlanContext, name: str) -> bool:
+    return any(is_up(pod) or containers_ready(pod) for pod in context.observed.pods_of(name))
+
+
+def _has_recovered(context: PlanContext, name: str) -> bool:
+    """Return whether a restarted chunkserver has been ready for a while, and serves all its copysets."""
+    observed = context.observed
+    workload = observed.get(StatefulSet, name)
+    view = observed.view_of(name)
+    if workload is None or not is_rolled_out(workload) or view is None or not view.serving:
+        return False
+    times = filter(None, map(ready_since, observed.pods_of(name)))
+    is_stable = any(context.now - since >= CATCH_UP_DELAY for since in times)
+    # All copysets of the pool must be healthy, except for those on another disk that is down.
+    return is_stable and observed.mds.is_otherwise_healthy(view.pool)
 
 
 def _plan_budget(context: PlanContext, plan: Plan) -> None:
@@ -142,7 +223,7 @@ def _find_problem(context: PlanContext, slot: Slot, identity: DaemonIds) -> str:
     pool = observed.mds.pool(name)
     if identity.id in observed.mds.retired and observed.view_of(slot.name) is None:
         return "the disk is retired. Replace or empty it, or remove it from spec"
-    if not is_running(context, slot.name):
+    if not _is_running(context, slot.name):
         return next(filter(None, map(pod_failure, observed.pods_of(slot.name))), "the chunkserver is not ready")
     # A pool that has lost all its copysets gets new ones on the new disk.
     if pool is None or not pool.copysets:

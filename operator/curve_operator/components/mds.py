@@ -85,6 +85,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         ],
         observed.objects,
         gate="" if earlier["etcd"].done else "etcd must be updated first",
+        scheduler=context.scheduler,
         creation_blocker="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
         unknown_state=lambda name: observed.unknown_state_reason(
             [pod for pod in observed.pods if component_of(pod) == NAME], context.now

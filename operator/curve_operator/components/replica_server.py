@@ -238,6 +238,7 @@ class ReplicaServers:
             [each for each in workloads if each["metadata"]["annotations"][names.ANNOTATION_NODE] not in compromised],
             observed.objects,
             gate=blocker or self._restart_blocker(observed, context.now),
+            scheduler=context.scheduler,
             pods=observed.pods_of,
             unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
             serving=serving if len(unready_domains) > 1 else (),

@@ -114,6 +114,7 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
         [workload],
         observed.objects,
         gate=gate,
+        scheduler=context.scheduler,
         # A pod that is down is normally updated at once. This makes it wait for the other daemons as well.
         unknown_state=lambda _: gate,
         creation_blocker="" if earlier[mds.NAME].serves else "the MDS to serve before the snapshotclone service starts",

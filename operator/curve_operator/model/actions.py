@@ -5,10 +5,13 @@ Actions are plain data. Each has a `reason`, which is logged when a controller a
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from curve_kube.objects.meta import KubeObject, Manifest
+from curve_kube.objects.pods import Pod
+from curve_operator.model.obstacles import Obstacle
 from curve_operator.model.placement import SpreadProgress
 from curve_operator.model.replacement import Replacement
 from curve_operator.pki.authority import Authority
@@ -258,6 +261,18 @@ class ConditionUpdate:
     message: str = ""
 
 
+@dataclass(frozen=True)
+class Restart:
+    """The pods that a plan stops, and the StatefulSet that will create their successors."""
+
+    workload: Manifest
+    pods: Sequence[Pod]
+
+    @property
+    def name(self) -> str:
+        return str(self.workload["metadata"]["name"])
+
+
 @dataclass
 class Plan:
     """The result of planning one reconcile: the actions to apply and the conditions to report.
@@ -279,6 +294,10 @@ class Plan:
     """The names of the daemons that were removed from the spec and whose StatefulSets this reconcile deletes."""
     spread: list[SpreadProgress] = field(default_factory=list)
     """Components whose pods still have to move to separate nodes."""
+    restarts: list[Restart] = field(default_factory=list)
+    """The restarts among the actions. The controller first asks the API server whether it accepts the new pods."""
+    obstacles: dict[Obstacle, set[str]] = field(default_factory=dict)
+    """What keeps daemons from restarting, each with the nouns for those daemons."""
 
     def add(self, action: Action) -> None:
         self.actions.append(action)

@@ -21,6 +21,7 @@ from curve_kube.objects.core import ConfigMap
 from curve_kube.objects.custom import CustomResource
 from curve_kube.objects.meta import KubeObject, find_condition, is_true
 from curve_kube.objects.pods import ContainerStatus, Pod
+from curve_kube.objects.scheduling import VolumeAffinity
 from curve_kube.objects.workloads import StatefulSet, Workload
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
@@ -28,6 +29,7 @@ from curve_operator.api.stored_status import read_status
 from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
+from curve_operator.model.obstacles import Obstacle
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.model.placement import ExistingDaemon, Node
 from curve_operator.model.replacement import NO_CREDENTIALS_VIEW, CredentialSettings, CredentialsView
@@ -223,6 +225,8 @@ class ObservedCluster(ObservedResource):
             while there are `stranded_pods`.
         claims: The PVCs of the daemons, including former etcd members, except those being deleted.
         self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
+        volume_affinities: The nodes that can use each of the daemons' bound PVCs.
+        refusals: The StatefulSets whose new pods the API server would refuse. Read only for those about to restart.
     """
 
     objects: OwnedObjects
@@ -236,6 +240,8 @@ class ObservedCluster(ObservedResource):
     service_members: frozenset[str] | None = None
     claims: tuple[str, ...] = ()
     self_hosted_claims: frozenset[str] = frozenset()
+    volume_affinities: Mapping[str, VolumeAffinity] = field(default_factory=dict)
+    refusals: Mapping[str, Obstacle] = field(default_factory=dict)
     filesystems: tuple[FilesystemView, ...] = ()
     etcd: EtcdView = NO_ETCD
     credentials: CredentialsView = NO_CREDENTIALS_VIEW

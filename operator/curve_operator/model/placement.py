@@ -21,7 +21,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
+import msgspec
+
 from curve_kube.objects.core import Taint
+from curve_kube.objects.scheduling import Toleration, find_untolerated
 from curve_operator.model.replacement import is_marked_compromised
 from curve_operator.model.settings import DiskRequest
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
@@ -41,6 +44,7 @@ class Node:
     ready: bool = True
     ready_since: datetime | None = None
     kernel: str = ""
+    allocatable: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def is_compromised(self) -> bool:
@@ -173,17 +177,5 @@ class ClusterLayout:
 
 def admits_pod(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a node may get a pod with these tolerations. A compromised node gets none."""
-    return not node.is_compromised and all(
-        taint.effect == "PreferNoSchedule" or any(_matches(taint, toleration) for toleration in tolerations)
-        for taint in node.taints
-    )
-
-
-def _matches(taint: Taint, toleration: Mapping[str, Any]) -> bool:
-    if toleration.get("effect") and toleration["effect"] != taint.effect:
-        return False
-    if not toleration.get("key"):
-        return toleration.get("operator") == "Exists"
-    if toleration["key"] != taint.key:
-        return False
-    return toleration.get("operator") == "Exists" or toleration.get("value", "") == taint.value
+    typed = msgspec.convert(tolerations, tuple[Toleration, ...]) if node.taints else ()
+    return not node.is_compromised and find_untolerated(node.taints, typed) is None

@@ -3,11 +3,16 @@
 A workload is a StatefulSet or a Deployment. Applying a changed pod template restarts its pods, so the operator paces a
 rollout by choosing which manifests to apply in each reconcile. An annotation holds the hash of the template. If only
 other fields differ, nothing restarts, and the manifest is applied at once.
+
+An *obstacle* is a reason why a new pod could not start. `planning.scheduling` finds those of the nodes. Those of the
+API server need I/O: the controller checks the plan's `restarts`, and plans again if there are `refusals`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
 from typing import NamedTuple
 
 from curve_kube.objects.catalog import kind_of
@@ -16,7 +21,7 @@ from curve_kube.objects.pods import Pod
 from curve_kube.objects.workloads import Workload
 from curve_operator import names
 from curve_operator.kube.drift import first_difference
-from curve_operator.model.actions import Apply, Delete, Plan
+from curve_operator.model.actions import Apply, ConditionUpdate, Delete, Plan, Restart
 from curve_operator.model.observed import (
     containers_ready,
     is_restarting,
@@ -24,7 +29,12 @@ from curve_operator.model.observed import (
     is_stuck_on_old_revision,
     ready_replicas,
 )
+from curve_operator.model.obstacles import Obstacle, ObstacleReason
 from curve_operator.model.owned_objects import OwnedObjects
+from curve_operator.planning.scheduling import Scheduler
+
+CONDITION = "RolloutBlocked"
+_MAX_OBSTACLES_SHOWN = 3
 
 
 def plan_objects(plan: Plan, desired: Sequence[Manifest], live: OwnedObjects) -> None:
@@ -46,15 +56,18 @@ def plan_rollout(
     live: OwnedObjects,
     *,
     gate: str,
+    scheduler: Scheduler | None = None,
     creation_blocker: str = "",
     pods: Callable[[str], Sequence[Pod]] = lambda name: (),
     unknown_state: Callable[[str], str] = lambda name: "",
     serving: Container[str] = (),
+    independence: Independence | None = None,
 ) -> bool:
     """Plan the creation, repair and rolling update of a component's workloads.
 
     Running daemons are restarted one failure domain at a time. A daemon that is down is updated immediately, because
-    the new settings may be what fixes it.
+    the new settings may be what fixes it. No pod is stopped if its successor could not start. Its failure domain is
+    passed over instead, and the obstacle is reported.
 
     Args:
         plan: The plan to add to.
@@ -62,16 +75,21 @@ def plan_rollout(
         desired: The desired workloads.
         live: The objects that exist.
         gate: Why no healthy daemon may be restarted now. If empty, one failure domain may be.
+        scheduler: Tells whether new pods could start. Only Deployments need none, because they keep their old pods.
         creation_blocker: Why new workloads must not be created yet, or "".
         pods: Returns the pods of a StatefulSet with ordered pod management. Kubernetes replaces such a pod only when it
             is ready, which a misconfigured pod never is (kubernetes/kubernetes#67250), so this function deletes it.
         unknown_state: Returns why it is unknown whether an unready workload is running, or "" if it is known.
         serving: Workloads that the MDS or etcd reports as working. Like those in an unknown state, they are treated as
             running even if Kubernetes reports them as not ready.
+        independence: Given if the daemons share no data, so that one which is down holds up no other.
 
     Returns:
-        True if every workload is up to date and ready.
+        True if the next component may be updated: every workload is ready, and is up to date unless its own node keeps
+        it from restarting.
     """
+    assert scheduler is not None or all(each["kind"] == "Deployment" for each in desired)
+    rollout = _Rollout(plan, component, scheduler or Scheduler(), independence)
     # These are the names of the workloads that are being created or are not ready.
     busy: list[str] = []
     outdated: list[_Outdated] = []
@@ -79,6 +97,8 @@ def plan_rollout(
     for manifest in desired:
         name = manifest["metadata"]["name"]
         present = live.get(kind_of(manifest), name)
+        if independence:
+            manifest = _with_restart_time(manifest, independence.unrecovered.get(name, ""))
         if not isinstance(present, Workload):
             is_any_missing = True
             if creation_blocker:
@@ -92,32 +112,45 @@ def plan_rollout(
             if field := first_difference(manifest, live.manifest_of(present)):
                 plan.add(Apply(manifest, f"{name}: {field} differs from the desired state"))
             if not is_rolled_out(present):
-                plan.updating |= is_restarting(present)
+                plan.updating |= not independence and is_restarting(present)
                 busy.append(name)
                 if not unknown_state(name):
-                    _delete_stuck_pods(plan, present, pods(name))
-    if not outdated:
-        return not is_any_missing and not busy
-    plan.updating = True
+                    rollout.delete_stuck_pods(manifest, present, pods(name))
 
     # First update the workloads that are really down, which costs no availability.
     running = []
     for each in outdated:
         doubt = "" if each.is_ready else unknown_state(each.name)
         # While it is unknown whether one daemon runs, no healthy one is restarted either.
-        gate = doubt or gate
+        if doubt and not independence:
+            gate = doubt
         # Kubernetes can leave a pod unready after its node recovers, although its containers are ready. Such pods may
         # be serving, so they alternate: of three etcd members in this state, the first is updated now and becomes
         # busy, which makes the other two count as running.
         may_be_serving = bool(busy) and any(map(containers_ready, pods(each.name)))
         if each.is_ready or doubt or each.name in serving or may_be_serving:
-            running.append(each)
+            running.append(each.manifest)
         else:
-            plan.add(Apply(each.manifest, f"{each.name} is not running, so it is updated immediately"))
+            rollout.update_stopped(each.manifest)
             busy.append(each.name)
-    if running:
-        _restart_one_domain(plan, component, running, blocker=f"{busy[0]} must be ready first" if busy else gate)
-    return False
+    if busy and not independence:
+        gate = f"{busy[0]} must be ready first"
+    is_finished = rollout.restart_one_domain(running, gate)
+    return is_finished and all(each.is_ready for each in outdated) and not is_any_missing and not busy
+
+
+class Independence(NamedTuple):
+    """What a rollout needs to know about daemons that share no data.
+
+    It does not wait for one that is down. To tell those that new settings may have broken from those that were down
+    before, it records the time of each restart in an annotation of the StatefulSet.
+
+    Attributes:
+        unrecovered: The recorded time of each daemon that has not recovered from its restart yet.
+    """
+
+    unrecovered: Mapping[str, str]
+    now: datetime
 
 
 class _Outdated(NamedTuple):
@@ -128,22 +161,131 @@ class _Outdated(NamedTuple):
     is_ready: bool
 
 
-def _delete_stuck_pods(plan: Plan, workload: Workload, pods: Sequence[Pod]) -> None:
-    for pod in pods:
-        if is_stuck_on_old_revision(pod, workload):
+@dataclass(frozen=True)
+class _Rollout:
+    """The steps of a rollout that stop pods. Each first checks that their successors could start."""
+
+    plan: Plan
+    component: str
+    scheduler: Scheduler
+    independence: Independence | None
+
+    def delete_stuck_pods(self, manifest: Manifest, workload: Workload, pods: Sequence[Pod]) -> None:
+        stuck = [pod for pod in pods if is_stuck_on_old_revision(pod, workload)]
+        if not stuck:
+            return
+        # A pod without a node has nothing to lose.
+        if any(pod.spec.node_name for pod in stuck) and not self._may_stop(manifest):
+            stuck = [pod for pod in stuck if not pod.spec.node_name]
+        for pod in stuck:
             why = f"{pod.name} is not ready and has an outdated pod template"
-            plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
+            self.plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
+
+    def update_stopped(self, manifest: Manifest) -> None:
+        """Update a workload that is down. If its pod still has a node, it may recover there, as no successor could."""
+        self.plan.updating |= not self.independence
+        if self._may_stop(manifest):
+            self.plan.add(Apply(manifest, f"{_name(manifest)} is not running, so it is updated immediately"))
+
+    def restart_one_domain(self, running: Sequence[Manifest], gate: str) -> bool:
+        """Restart the workloads of the first failure domain that can start new pods, unless `gate` forbids it.
+
+        Return True if none is left to restart, except for those that their own node keeps from it.
+        """
+        domains: dict[str, list[Manifest]] = {}
+        for manifest in running:
+            domains.setdefault(_failure_domain(manifest), []).append(manifest)
+        due = []
+        is_finished = True
+        for members in domains.values():
+            obstacle = self._find_obstacle(members)
+            if obstacle is None:
+                due.append(members)
+                continue
+            self._report(obstacle)
+            # Daemons that share data with one on a failed node cannot be spared, so it is not passed over.
+            if obstacle.reason is ObstacleReason.NODE_NOT_READY and not self.independence:
+                gate = gate or obstacle.cause
+                due.append(members)
+            # Daemons of consecutive releases work together, but a whole component is not left behind.
+            is_finished &= _has_own_disk(members[0])
+        if not due:
+            return is_finished
+        self.plan.updating = True
+        # A daemon that has not recovered from its last restart skips the queue, because newer settings may be the fix.
+        unrecovered = self.independence.unrecovered if self.independence else {}
+        chosen = [each for members in due for each in members if _name(each) in unrecovered] or ([] if gate else due[0])
+        # What refuses one domain's pods would refuse those of the next, so that one does not get its turn instead.
+        if refusal := next(filter(None, (self.scheduler.refusals.get(_name(each)) for each in chosen)), None):
+            self._report(refusal)
+        elif not chosen:
+            self.plan.wait_for(f"{sum(map(len, due))} {self.component} to restart with new settings: {gate}")
+        else:
+            for manifest in chosen:
+                self._restart(manifest)
+        return False
+
+    def _restart(self, manifest: Manifest) -> None:
+        if self.independence:
+            manifest = _with_restart_time(manifest, self.independence.now.isoformat(timespec="seconds"))
+        self._record_restart(manifest)
+        self.plan.add(Apply(manifest, f"restarting {_name(manifest)} with new settings"))
+
+    def _may_stop(self, manifest: Manifest) -> bool:
+        """Return whether the workload's pods may be stopped, and record either that or the obstacle in the plan."""
+        if obstacle := self._find_obstacle([manifest]) or self.scheduler.refusals.get(_name(manifest)):
+            self._report(obstacle)
+            return False
+        self._record_restart(manifest)
+        return True
+
+    def _find_obstacle(self, workloads: Sequence[Manifest]) -> Obstacle | None:
+        obstacle = self.scheduler.find_obstacle(workloads)
+        # A replica on a compromised node is meant to stop for good, and must not delay the new keys of the others.
+        is_compromised = obstacle is not None and obstacle.reason is ObstacleReason.NODE_COMPROMISED
+        return None if is_compromised and _has_own_disk(workloads[0]) and not self.independence else obstacle
+
+    def _record_restart(self, manifest: Manifest) -> None:
+        if pods := self.scheduler.placed_pods(manifest):
+            self.plan.restarts.append(Restart(manifest, pods))
+
+    def _report(self, obstacle: Obstacle) -> None:
+        # A lost node is no unfinished work if its daemons hold up nothing else. They get their turn when it is back.
+        if self.independence and obstacle.reason in (ObstacleReason.NODE_NOT_READY, ObstacleReason.NODE_COMPROMISED):
+            return
+        self.plan.obstacles.setdefault(obstacle, set()).add(self.component)
 
 
-def _restart_one_domain(plan: Plan, component: str, running: Sequence[_Outdated], *, blocker: str) -> None:
-    """Restart the workloads in the failure domain of the first one, unless there is a `blocker`."""
-    if blocker:
-        plan.wait_for(f"{len(running)} {component} to restart with new settings: {blocker}")
+def report_obstacles(plan: Plan) -> None:
+    """Set the condition that says why daemons keep their previous settings, if any do, and wait for them."""
+    messages = [
+        f"{', '.join(sorted(components))} to restart with new settings: their new pods could not start, because "
+        f"{obstacle.cause}. {obstacle.remedy}"
+        for obstacle, components in plan.obstacles.items()
+    ]
+    if not messages:
         return
-    domain = _failure_domain(running[0].manifest)
-    for each in running:
-        if _failure_domain(each.manifest) == domain:
-            plan.add(Apply(each.manifest, f"restarting {each.name} with new settings"))
+    if omitted := messages[_MAX_OBSTACLES_SHOWN:]:
+        messages[_MAX_OBSTACLES_SHOWN:] = [f"{len(omitted)} more obstacle(s) to restarts to be removed"]
+    reason = next(iter(plan.obstacles)).reason.value
+    plan.conditions.append(ConditionUpdate(CONDITION, True, reason, f"waiting for {'; '.join(messages)}"))
+    # The status shows the first entry, and these need a person, unlike the restarts that wait for them.
+    plan.waiting[:0] = messages
+
+
+def _name(manifest: Manifest) -> str:
+    return str(manifest["metadata"]["name"])
+
+
+def _has_own_disk(manifest: Manifest) -> bool:
+    """Return whether a workload is one of several that each run a single daemon, as opposed to a whole component."""
+    return names.LABEL_DAEMON in manifest["spec"]["template"]["metadata"]["labels"]
+
+
+def _with_restart_time(manifest: Manifest, time: str) -> Manifest:
+    metadata = manifest["metadata"]
+    annotations = {**metadata["annotations"], names.ANNOTATION_RESTARTED: time}
+    return {**manifest, "metadata": {**metadata, "annotations": annotations}}
 
 
 def has_same_template(live: Workload, desired: Manifest) -> bool:

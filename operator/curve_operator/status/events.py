@@ -35,6 +35,7 @@ _PROBLEMS = {
     ("DeletionBlocked", "True"): "DeletionBlocked",
     ("DisksRefused", "True"): "DisksRefused",
     ("Reconciled", "False"): "ReconcileFailed",
+    ("RolloutBlocked", "True"): "RolloutBlocked",
     ("SpaceAvailable", "False"): "StoreNearlyFull",
     ("WorkerActive", "False"): "WorkerInactive",
 }

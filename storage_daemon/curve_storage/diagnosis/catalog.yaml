@@ -627,6 +627,10 @@ resource_not_serving:
   headline: ["{} is not ready.", "{} are not ready."]
   remedy: Inspect it with `kubectl describe`.
   runbook: reference/conditions.md
+rollout_blocked:
+  summary: Some daemons keep their previous settings, because their new pods could not start.
+  remedy: Remove the obstacle that the condition names. The rollout then continues automatically.
+  runbook: troubleshooting/cluster.md#a-rollout-is-stuck
 resource_not_ready:
   summary: A Curve resource needs attention.
   remedy: Inspect it with `kubectl describe`.

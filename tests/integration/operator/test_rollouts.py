@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from curve_kube.objects.pods import Pod
+from curve_kube.objects.workloads import StatefulSet
 from curve_operator import names
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.connection import connect
@@ -139,6 +141,71 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
                 await ends_well(edit)
         finally:
             await operator.close()
+
+
+@pytest.mark.slow
+async def test_daemon_is_not_stopped_while_kubernetes_would_refuse_its_new_pod(
+    plane: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def kubectl(*arguments: str, text: str | None = None) -> None:
+        done = plane.kubectl(*arguments, f"--namespace={cluster.namespace}", text=text)
+        assert done.returncode == 0, done.stderr
+
+    def create(kind: str, name: str, **fields: Any) -> None:
+        manifest = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **fields}
+        kubectl("create", "--filename=-", text=json.dumps(manifest))
+
+    def set_status(subject: str, **status: Any) -> None:
+        kubectl("patch", subject, "--subresource=status", "--type=merge", f"--patch={json.dumps({'status': status})}")
+
+    async def reconcile() -> None:
+        await operator.reconcile(cluster.namespace, "curve")
+
+    async def find_obstacle() -> str:
+        await reconcile()
+        conditions = (await cluster.resource())["status"]["conditions"]
+        reason = next((each["reason"] for each in conditions if each["type"] == "RolloutBlocked"), "")
+        workload = await kube.require(StatefulSet, daemon, cluster.namespace)
+        assert (workload.spec.template.spec.containers[0].resources.requests["cpu"] == "1") == bool(reason)
+        return reason
+
+    def spec(cores: str) -> dict[str, Any]:
+        disks = {
+            "nodes": [{"name": "only"}],
+            "directories": [{"path": "/d0"}],
+            "pools": [{"name": "default", "replicas": 1}],
+        }
+        return {"storage": disks | {"resources": {"requests": {"cpu": cores}}}, "etcd": {"count": 1}}
+
+    daemon = names.chunkserver_name("curve", "only", "/d0")
+    async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
+        monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: cluster.host)
+        operator = ClusterReconciler(kube, "curve:test", "test", lambda: True, namespaces=[cluster.namespace])
+        create("Node", "only")
+        try:
+            set_status("node/only", conditions=[{"type": "Ready", "status": "True"}], allocatable={"cpu": "1500m"})
+            kubectl("patch", "node/only", "--type=merge", '--patch={"spec": {"taints": null}}')
+            await cluster.apply(spec("1"))
+            await cluster.until(settled, reconcile)
+            create("Binding", f"{daemon}-0", target={"kind": "Node", "name": "only"})
+            await cluster.apply(spec("2"))
+            assert await find_obstacle() == "InsufficientResources"
+            set_status("node/only", allocatable={"cpu": "4"})
+            kubectl("cordon", "only")
+            assert await find_obstacle() == "NodeCordoned"
+            kubectl("uncordon", "only")
+            kubectl("label", "namespace", cluster.namespace, "pod-security.kubernetes.io/enforce=baseline")
+            assert await find_obstacle() == "PodRefused"
+            kubectl("label", "namespace", cluster.namespace, "pod-security.kubernetes.io/enforce-")
+            create("ResourceQuota", "cores", spec={"hard": {"requests.cpu": "2"}})
+            set_status("quota/cores", hard={"requests.cpu": "2"}, used={"requests.cpu": "1500m"})
+            assert await find_obstacle() == "QuotaExceeded"
+            # The quota has room for the new pod only when the old one has gone.
+            set_status("quota/cores", used={"requests.cpu": "1"})
+            assert await find_obstacle() == ""
+        finally:
+            await operator.close()
+            kubectl("delete", "node/only")
 
 
 def leaving(status: Any) -> bool:

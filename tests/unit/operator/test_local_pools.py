@@ -139,13 +139,14 @@ def test_lost_disks_and_nodes_hold_up_neither_an_upgrade_nor_a_drain(world: Worl
 def test_upgrade_passes_a_chunkserver_that_does_not_return_and_a_cordoned_node(world: World) -> None:
     world.nodes[1] = replace(world.nodes[1], unschedulable=True)
     assert upgrade(world, "curve:2", LOCAL[:1])[-3:] == [[LOCAL[0]], [LOCAL[2]], [LOCAL[3]]]
-    assert (world.status().phase, world.status().waiting_for) == ("Ready", [])
+    (waiting,) = world.status().waiting_for
+    assert world.status().phase == "Ready" and "node n1 is cordoned" in waiting
 
 
 def test_chunkserver_is_not_restarted_while_a_taint_would_keep_its_new_pod_away(world: World) -> None:
     world.nodes[1] = replace(world.nodes[1], taints=(Taint(key="dedicated", effect="NoSchedule"),))
     assert upgrade(world, "curve:2")[-3:] == [[LOCAL[0]], [LOCAL[2]], [LOCAL[3]]]
-    assert world.status().phase == "Ready" and "taints of n1" in world.status().waiting_for[0]
+    assert world.status().phase == "Ready" and "n1 has the taint dedicated:NoSchedule" in world.status().waiting_for[0]
     world.resource["spec"]["storage"]["placement"] = {"tolerations": [{"key": "dedicated", "operator": "Exists"}]}
     assert [LOCAL[1]] in upgrade(world, "curve:2") and not world.status().waiting_for
 

@@ -25,6 +25,7 @@ from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.controllers.cluster.write_secrets import SecretWriter
 from curve_operator.model.actions import ConditionUpdate, Delete, SecretAction, SetVolumes
 from curve_operator.model.owned_objects import OwnedObjects
+from curve_operator.model.placement import Node
 from curve_operator.model.replacement import CredentialsView
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
@@ -202,6 +203,9 @@ async def test_removing_the_request_is_a_change_whose_end_is_reported(leak: Leak
 
 async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate(leak: Leak) -> None:
     old = leak.value("demo-ca", "tls.crt")
+    # The cordon keeps the daemons away. Those of a failed node would not restart before each phase's deadline.
+    leak.world.nodes.append(Node("n3", {}, unschedulable=True))
+    leak.pods = [leak.pod("plugin", "n3", "demo-client-tls")]
     leak.renews = False
     leak.request(generation=1)
     await leak.reach("Switching")
@@ -209,10 +213,10 @@ async def test_old_ca_stays_trusted_until_every_ready_node_has_a_new_certificate
     assert await leak.phase_after(3) == "Switching"
     assert old in leak.value("demo-mds-tls", "ca.crt")
     assert b'"k1"' in leak.value("demo-keyring", "keyring.json")
-    leak.world.nodes[0] = replace(leak.world.nodes[0], ready=False)
+    leak.world.nodes[3] = replace(leak.world.nodes[3], ready=False)
     assert await leak.phase_after(2) == "Revoking"
     condition = await leak.reconcile(15)
-    assert condition is not None and condition.ok and "not ready: n0" in condition.message
+    assert condition is not None and condition.ok and "not ready: n3" in condition.message
 
 
 async def test_tainted_node_cannot_block_a_replacement_after_a_rollback_has_dropped_the_list(leak: Leak) -> None:
@@ -444,8 +448,10 @@ async def test_daemon_on_a_failed_node_does_not_return_with_the_old_names(leak: 
     leak.world.nodes[1] = replace(leak.world.nodes[1], ready=False)
     leak.pods.append(leak.pod("stranded", "n1", "demo-keyring", names.APPLICATION))
     leak.request(generation=1)
-    assert await leak.phase_after(ENOUGH) == "Replaced"
-    assert leak.deleted_pods == ["stranded"]
+    # The daemons of that node cannot restart, so the phases end at their deadlines, which restart etcd.
+    await leak.reach("Replaced")
+    assert [name for name in leak.deleted_pods if "etcd" not in name] == ["stranded"]
+    assert count_moved_chunkservers(leak.world) == 3
 
 
 async def test_compromised_node_does_not_get_the_new_names_at_the_deadline(leak: Leak) -> None:

@@ -9,6 +9,7 @@ from curve_kube.objects.pods import Pod
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.owned_objects import OwnedObjects
 from curve_operator.planning.rollout import plan_rollout
+from curve_operator.planning.scheduling import Scheduler
 
 
 @pytest.mark.parametrize(("revision", "deleted"), [("bad", ["daemon-0"]), ("good", [])])
@@ -17,5 +18,13 @@ def test_never_ready_pod_is_deleted_to_apply_corrected_image(revision: str, dele
     live = {**desired, "status": {"currentRevision": "bad", "updateRevision": "good"}}
     pod = {"metadata": {"name": "daemon-0", "labels": {"controller-revision-hash": revision}}}
     plan = Plan()
-    plan_rollout(plan, "daemon", [desired], OwnedObjects([live]), gate="", pods=lambda _: [from_manifest(Pod, pod)])
+    plan_rollout(
+        plan,
+        "daemon",
+        [desired],
+        OwnedObjects([live]),
+        gate="",
+        scheduler=Scheduler(),
+        pods=lambda _: [from_manifest(Pod, pod)],
+    )
     assert [action.name for action in plan.actions if isinstance(action, Delete)] == deleted

@@ -3,7 +3,8 @@
 `reconcile` runs four steps in order:
 
 1. `observe` reads the Kubernetes objects and queries the MDS and etcd.
-2. `plan` compares the observed state with the spec and returns actions. It performs no I/O.
+2. `plan` compares the observed state with the spec and returns actions. It performs no I/O. If they stop pods,
+   `admission` asks the API server whether it would accept their successors.
 3. `apply` executes the actions, with `write_secrets` for those that generate keys.
 4. `status` computes the resource's status, with `health` and `disk_status`.
 

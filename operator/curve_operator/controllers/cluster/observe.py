@@ -218,4 +218,5 @@ def parse_node(item: core.Node) -> Node:
         ready=item.is_ready,
         ready_since=ready_since(item),
         kernel=item.status.node_info.kernel_version,
+        allocatable=item.status.allocatable,
     )

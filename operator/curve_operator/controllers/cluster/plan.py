@@ -26,7 +26,7 @@ from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests, zone_spread
-from curve_operator.planning.rollout import plan_objects
+from curve_operator.planning.rollout import plan_objects, report_obstacles
 
 
 def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetime) -> tuple[Plan, ClusterLayout]:
@@ -102,6 +102,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     local_pools.plan_local_pools(context, plan, progress)
     fs_worker.plan_worker(settings, observed, plan)
     dashboard.plan_dashboard(settings, observed, plan)
+    report_obstacles(plan)
     plan.conditions.append(backup.condition(settings, observed, is_outdated=snapshotclone.is_reconfiguring(context)))
     zone_spread.report_spread(layout, plan)
     plan_etcd_cleanup(settings, observed, context.membership, plan)

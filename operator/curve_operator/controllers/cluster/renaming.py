@@ -20,7 +20,7 @@ from curve_kube.objects.pods import Pod, PodSpec
 from curve_kube.objects.workloads import Deployment, StatefulSet
 from curve_operator import names
 from curve_operator.model.actions import Action, CopySecrets, Delete, RenameSecrets, SetVolumes
-from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.observed import ObservedCluster, data_node
 from curve_operator.model.secret_names import serial_of, with_suffix
 from curve_operator.model.settings import ClusterSettings
 
@@ -47,9 +47,9 @@ def find_unfinished_restarts(settings: ClusterSettings, observed: ObservedCluste
     if not users:
         return ""
     what = f"{names.abbreviate(users)} to restart with the new names of the Secrets"
-    # The rollout of local chunkservers passes over cordoned nodes without a message.
-    local_nodes = {each.node for each in observed.existing("chunkserver") if each.is_local and each.name in users}
-    cordoned = sorted(node.name for node in observed.nodes if node.unschedulable and node.name in local_nodes)
+    # The rollouts pass over cordoned nodes, but the phase cannot end without them.
+    nodes = {data_node(observed.get(StatefulSet, name)) for name in users}
+    cordoned = sorted(node.name for node in observed.nodes if node.unschedulable and node.name in nodes)
     return f"{what}: uncordon {names.abbreviate(cordoned)}" if cordoned else what
 
 

@@ -28,10 +28,18 @@ _DATABASE_EVENT_SECONDS: Final = 900
 # For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
     **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp", "CredentialsReplaced"), "False"),
-    **dict.fromkeys(("DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"), "True"),
+    **dict.fromkeys(
+        ("DisksRemoved", "MetaserversRemoved", "DisksRefused", "RolloutBlocked", "DeletionBlocked"), "True"
+    ),
 }
 
-CONDITION_CODES: Final = ("schedule_failing", "metadata_backup_failed", "resource_not_serving", "resource_not_ready")
+CONDITION_CODES: Final = (
+    "schedule_failing",
+    "metadata_backup_failed",
+    "resource_not_serving",
+    "resource_not_ready",
+    "rollout_blocked",
+)
 """The codes of the findings that are derived from a custom resource's status conditions."""
 
 
@@ -80,6 +88,8 @@ def _report_condition(condition: Condition) -> Finding:
     if condition.kind == "CurveSnapshotSchedule":
         code = "schedule_failing"
         name = f"{condition.namespace}/{condition.name}"
+    elif condition.type == "RolloutBlocked":
+        code = "rollout_blocked"
     elif condition.type == "BackedUp":
         code = "metadata_backup_failed"
     elif condition.type == "Ready" and condition.kind in ("CurveCluster", "CurveFilesystem"):
