@@ -47,6 +47,8 @@ DEFAULT_NAMESPACE = "curve-system"
 Curve = Callable[..., Any]
 """Runs a `curve` command with these arguments, and returns its JSON output. Pass values through `operand`."""
 _DELETION_POLL_SECONDS = 0.2
+_PROBE_SECONDS = 30.0
+_PROBE_PATIENCE_SECONDS = 2.0
 
 
 class _SharedProxy:
@@ -237,6 +239,31 @@ class Kubectl:
     def choose_container(self, pods: Sequence[Pod], node: str = "") -> Container:
         """Return the container of a running CSI controller, or of the volume host of `node`.
 
+        Of several, it is one that has just answered, because the pods of a failed node remain ready for a while.
+
+        Raises:
+            CurveError: `pods` contains no such pod, or none of several answers.
+        """
+        containers = self.list_containers(pods, node)
+        if len(containers) == 1:
+            return containers[0]
+        preferred = {pod.name for pod in pods if pod.is_ready and not pod.is_deleting} & {
+            each.pod for each in containers
+        }
+        answer = processes.execute_in_any(
+            self.options,
+            containers,
+            # This does nothing, with a program that every forwarded command needs too.
+            ["env", "-i"],
+            is_good=lambda answer: not preferred or answer.container.pod in preferred,
+            timeout=_PROBE_SECONDS,
+            patience=_PROBE_PATIENCE_SECONDS,
+        )
+        return answer.container
+
+    def list_containers(self, pods: Sequence[Pod], node: str = "") -> builtins.list[Container]:
+        """Return the containers of the running CSI controllers, or of the volume hosts of `node`.
+
         Raises:
             Unavailable: `pods` contains no such pod.
         """
@@ -254,6 +281,4 @@ class Kubectl:
                 f"the namespace {self.namespace} has no running {wanted}",
                 todo="Check the namespace, and that the CSI drivers are installed and their pods can start",
             )
-        # A pod on a failed node still counts as running, but is not ready.
-        best = max(running, key=lambda pod: (pod.is_ready, not pod.is_deleting))
-        return Container(best.name, container, self.namespace)
+        return [Container(pod.name, container, self.namespace) for pod in running]

@@ -13,9 +13,11 @@ import msgspec
 from curve_kube.client import KubeClient
 from curve_kube.objects.meta import KubeObject
 from curve_kube.objects.pods import Pod
+from curve_kubectl import processes
 from curve_kubectl.client import Kubectl
-from curve_kubectl.proxy import ProxyConnection
-from curve_operator import inventory
+from curve_kubectl.processes import Answer, Container
+from curve_kubectl.proxy import SCRAPE_TIMEOUT_SECONDS, KubeletUnreachable, ProxyConnection
+from curve_operator import inventory, node_leases
 from curve_storage.diagnosis import assemble, bundle, samples
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import ClusterState
@@ -23,6 +25,12 @@ from curve_storage.errors import CurveError
 
 _MAX_AGE_SECONDS = 30
 """How long the objects and the MDS's answer are reused. Metrics are read every time."""
+_COMMAND_SECONDS = 60.0
+_PATIENCE_SECONDS = 3.0
+"""How long the other CSI controllers are waited for, when one has found no MDS."""
+# The time limits for a node that is probably down.
+_SUSPECT_COMMAND_SECONDS = 6.0
+_SUSPECT_CONNECT_SECONDS = 1.5
 
 
 class Collector:
@@ -46,6 +54,7 @@ class Collector:
         self.records = Kubernetes()
         self._mds_state = ClusterState(time=0)
         self._expires = -math.inf
+        self._unreached: set[str] = set()
 
     @property
     def pods(self) -> list[Pod]:
@@ -56,9 +65,15 @@ class Collector:
         """Return the cluster's state, with fresh metrics. Recent Kubernetes objects and MDS replies are reused."""
         if time.monotonic() >= self._expires:
             asyncio.run(self._list_objects())
+            asyncio.run(self._read_leases())
             self._mds_state = self._ask_mds()
             self._expires = time.monotonic() + _MAX_AGE_SECONDS
+        suspect = self._suspect_nodes
         scrapes = asyncio.run(self._scrape_all())
+        self._unreached = {scrape.target.node for scrape in scrapes if scrape.kubelet_unreachable}
+        # A node has just failed, so the next collection must not reuse what was known before that.
+        if self._unreached - suspect:
+            self._expires = -math.inf
         return assemble.assemble(msgspec.structs.replace(self._mds_state, time=time.time()), scrapes, self.records)
 
     def sample(self, seconds: float) -> list[ClusterState]:
@@ -91,23 +106,54 @@ class Collector:
         self.failures = failures
         self.records = inventory.convert(self.objects, self.namespace, failures)
 
+    async def _read_leases(self) -> None:
+        async with KubeClient(ProxyConnection(self.socket)) as kube:
+            self.records = await node_leases.with_renewals(kube, self.records)
+
+    @property
+    def _suspect_nodes(self) -> set[str]:
+        """The nodes that are probably down. They are still asked, but not waited for long."""
+        return self._unreached | {node.name for node in self.records.nodes if node.is_suspect}
+
     def _ask_mds(self) -> ClusterState:
+        """Run `curve state`, which asks the MDS, in all CSI controllers at once, because any of them may be down."""
+        states: dict[Container, ClusterState] = {}
+
+        def has_status(answer: Answer) -> bool:
+            states[answer.container] = bundle.decode_state(answer.output)
+            return states[answer.container].status is not None
+
         try:
-            # Run the CLI in one of Curve's pods. `curve state` asks the MDS and prints the result as JSON.
-            container = self.kubectl.choose_container(self.pods)
-            return bundle.decode_state(self.kubectl.execute(container, ["curve", "state"]))
+            containers = self.kubectl.list_containers(self.pods)
+            asked = {each.pod for each in containers}
+            is_hopeless = {pod.spec.node_name for pod in self.pods if pod.name in asked} <= self._suspect_nodes
+            answer = processes.execute_in_any(
+                self.kubectl.options,
+                containers,
+                ["curve", "state"],
+                is_good=has_status,
+                timeout=_SUSPECT_COMMAND_SECONDS if is_hopeless else _COMMAND_SECONDS,
+                patience=_PATIENCE_SECONDS,
+            )
         except CurveError as error:
-            return assemble.without_mds(time.time(), f"cannot run `curve state` in the cluster: {error}")
+            state = assemble.without_mds(time.time(), f"cannot run `curve state` in the cluster: {error}")
+            return msgspec.structs.replace(state, is_mds_asked=False)
+        return states[answer.container]
 
     async def _scrape_all(self) -> list[samples.Scrape]:
+        suspect = self._suspect_nodes
+
         async def scrape(target: samples.Target) -> samples.Scrape:
+            port = int(target.address.rpartition(":")[2])
+            seconds = _SUSPECT_CONNECT_SECONDS if target.node in suspect else SCRAPE_TIMEOUT_SECONDS
             try:
-                text, received = await connection.scrape(
-                    self.namespace, target.name, int(target.address.rpartition(":")[2])
-                )
+                text, received = await connection.scrape(self.namespace, target.name, port, connect_seconds=seconds)
                 return samples.Scrape(target=target, time=received, series=samples.parse(text))
             except (CurveError, ValueError) as error:
-                return samples.Scrape(target=target, time=time.time(), error=str(error))
+                is_unreached = isinstance(error, KubeletUnreachable)
+                return samples.Scrape(
+                    target=target, time=time.time(), error=str(error), kubelet_unreachable=is_unreached
+                )
 
         async with ProxyConnection(self.socket) as connection:
             return await asyncio.gather(*map(scrape, inventory.find_targets(self.pods, self.namespace)))

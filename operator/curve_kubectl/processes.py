@@ -14,9 +14,11 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent import futures
 from contextlib import contextmanager
 from typing import IO, NamedTuple
 
@@ -35,6 +37,7 @@ from curve_storage.units import MiB
 MAX_OUTPUT_BYTES = 64 * MiB
 """The limit for each output stream that is kept in memory. A compromised node could send output without end."""
 _READ_BYTES = 65536
+_CANCEL_POLL_SECONDS = 0.05
 _NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
 _ERRORS: dict[str, type[CurveError]] = {
     "(Forbidden)": PermissionDenied,
@@ -69,7 +72,9 @@ def _start(
         raise CurveError("cannot find kubectl", todo="Install it in a directory on PATH") from None
 
 
-def _communicate(process: subprocess.Popen[bytes], stdin: bytes, timeout: float) -> tuple[bytes, bytes]:
+def _communicate(
+    process: subprocess.Popen[bytes], stdin: bytes, timeout: float, cancelled: threading.Event | None
+) -> tuple[bytes, bytes]:
     """Act like `Popen.communicate`, but return early when standard output or error exceeds MAX_OUTPUT_BYTES."""
     assert process.stdin is not None and process.stdout is not None and process.stderr is not None
     deadline = time.monotonic() + timeout
@@ -79,9 +84,9 @@ def _communicate(process: subprocess.Popen[bytes], stdin: bytes, timeout: float)
         for descriptor in outputs:
             selector.register(descriptor, selectors.EVENT_READ)
         while selector.get_map() and all(len(each) <= MAX_OUTPUT_BYTES for each in outputs.values()):
-            if (remaining := deadline - time.monotonic()) <= 0:
+            if (remaining := deadline - time.monotonic()) <= 0 or (cancelled and cancelled.is_set()):
                 raise subprocess.TimeoutExpired(process.args, timeout)
-            for key, _ in selector.select(remaining):
+            for key, _ in selector.select(_CANCEL_POLL_SECONDS if cancelled else remaining):
                 if key.fd not in outputs:
                     stdin = _write_some(key.fd, stdin)
                     if not stdin:
@@ -105,12 +110,18 @@ def _write_some(pipe: int, data: bytes) -> bytes:
         return b""
 
 
-def _run(options: Sequence[str], arguments: Sequence[str], stdin: str = "", timeout: float = 60.0) -> str:
+def _run(
+    options: Sequence[str],
+    arguments: Sequence[str],
+    stdin: str = "",
+    timeout: float = 60.0,
+    cancelled: threading.Event | None = None,
+) -> str:
     """Return the output of kubectl. Raises a CurveError if it fails, prints too much or exceeds `timeout` seconds."""
     where = f"kubectl {arguments[0]}"
     with _start(options, arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         try:
-            output, error_output = _communicate(process, stdin.encode(), timeout)
+            output, error_output = _communicate(process, stdin.encode(), timeout, cancelled)
         except subprocess.TimeoutExpired:
             raise DeadlineExceeded(f"it has not finished within {timeout:g} seconds", where=where) from None
         finally:
@@ -154,6 +165,57 @@ def execute(options: Sequence[str], container: Container, command: Sequence[str]
     """Run a command in a container, and return its output."""
     flags = ["--stdin"] if stdin else []
     return _run(options, _exec_arguments(container, command, *flags), stdin, timeout)
+
+
+class Answer(NamedTuple):
+    """The output of a command, and the container in which it ran."""
+
+    container: Container
+    output: str
+
+
+def execute_in_any(
+    options: Sequence[str],
+    containers: Sequence[Container],
+    command: Sequence[str],
+    *,
+    is_good: Callable[[Answer], bool],
+    timeout: float,
+    patience: float,
+) -> Answer:
+    """Run a command that changes nothing in all containers at once, and return the first good answer.
+
+    After an answer that is not good, the others have `patience` more seconds, and then that one is returned. If there
+    is no answer within `timeout` seconds, the last error is raised. `is_good` may raise a CurveError to reject one.
+    """
+    cancelled = threading.Event()
+
+    def ask(container: Container) -> Answer:
+        return Answer(container, _run(options, _exec_arguments(container, command), "", timeout, cancelled))
+
+    fallback: Answer | None = None
+    failure: CurveError = Unavailable("there is no container in which to run the command")
+    deadline: float | None = None
+    with futures.ThreadPoolExecutor(max(len(containers), 1)) as threads:
+        try:
+            pending = {threads.submit(ask, each) for each in containers}
+            while pending and (deadline is None or time.monotonic() < deadline):
+                remaining = None if deadline is None else deadline - time.monotonic()
+                done, pending = futures.wait(pending, remaining, futures.FIRST_COMPLETED)
+                for future in done:
+                    try:
+                        if is_good(answer := future.result()):
+                            return answer
+                    except CurveError as error:
+                        failure = error
+                    else:
+                        fallback = fallback or answer
+                        deadline = deadline or time.monotonic() + patience
+        finally:
+            cancelled.set()
+    if fallback is None:
+        raise failure
+    return fallback
 
 
 def execute_interactively(

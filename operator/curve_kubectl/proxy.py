@@ -20,13 +20,17 @@ from curve_storage.errors import Unavailable
 from curve_storage.units import MiB
 
 _API_TIMEOUT_SECONDS = 30
-_SCRAPE_TIMEOUT_SECONDS = 10
+SCRAPE_TIMEOUT_SECONDS = 10
 _MAX_REQUESTS = 32
 _MAX_LOG_BYTES = 16 * MiB
 """The limit for one log. The pod's node sends it, and may ignore the number of lines that was asked for."""
 # The first byte of each WebSocket message of a port forward is its channel.
 _DATA_CHANNEL = 0
 _ERROR_CHANNEL = 1
+
+
+class KubeletUnreachable(Unavailable):
+    """The API server could not pass a request on to the kubelet of a pod's node."""
 
 
 class ProxyConnection:
@@ -74,18 +78,23 @@ class ProxyConnection:
                     break
             return log.decode(errors="replace")
 
-    async def scrape(self, namespace: str, pod: str, port: int) -> tuple[str, float]:
+    async def scrape(
+        self, namespace: str, pod: str, port: int, *, connect_seconds: float = SCRAPE_TIMEOUT_SECONDS
+    ) -> tuple[str, float]:
         """Return a pod's metrics, and the time at which they arrived.
 
         This uses port forwarding, which connects from inside the pod. NetworkPolicies would block the API server's pod
         proxy, which connects over the network.
+
+        Raises:
+            KubeletUnreachable: The forwarding could not be set up within `connect_seconds`.
         """
         path = subresource_path(Pod, pod, namespace, "portforward")
         received = 0.0
         channels = {_DATA_CHANNEL: bytearray(), _ERROR_CHANNEL: bytearray()}
         async with (
-            self._request(f"port forwarding to {pod}", _SCRAPE_TIMEOUT_SECONDS),
-            self._session.ws_connect(path, params={"ports": port}, protocols=["v4.channel.k8s.io"]) as socket,
+            self._request(f"port forwarding to {pod}", connect_seconds + SCRAPE_TIMEOUT_SECONDS),
+            await self._forward_port(path, port, connect_seconds) as socket,
         ):
             # With HTTP/1.0, the response is not chunked and ends with the connection.
             await socket.send_bytes(bytes([_DATA_CHANNEL]) + b"GET /metrics HTTP/1.0\r\n\r\n")
@@ -104,6 +113,18 @@ class ProxyConnection:
             raise Unavailable(cause or "it sent no complete metrics", where=pod)
         return body.decode(), received
 
+    async def _forward_port(self, path: str, port: int, seconds: float) -> aiohttp.ClientWebSocketResponse:
+        """Open a port forward. The kubelet completes the handshake, before it connects to the pod."""
+        try:
+            async with asyncio.timeout(seconds):
+                return await self._session.ws_connect(path, params={"ports": port}, protocols=["v4.channel.k8s.io"])
+        except TimeoutError:
+            raise KubeletUnreachable(f"port forwarding got no answer within {seconds:g} seconds") from None
+        except aiohttp.ClientResponseError as error:
+            if error.status >= 500:
+                raise KubeletUnreachable(f"port forwarding has failed with the status {error.status}") from None
+            raise
+
     @asynccontextmanager
     async def _request(self, where: str, seconds: float) -> AsyncIterator[None]:
         try:
@@ -111,7 +132,7 @@ class ProxyConnection:
                 yield
         except TimeoutError:
             raise Unavailable(
-                f"the request through `kubectl proxy` got no answer within {seconds} seconds", where=where
+                f"the request through `kubectl proxy` got no answer within {seconds:g} seconds", where=where
             ) from None
         except aiohttp.ClientResponseError as error:
             raise Unavailable(f"the API server answered with the status {error.status}", where=where) from None

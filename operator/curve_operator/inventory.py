@@ -29,6 +29,7 @@ from curve_kube.objects.custom import (
 )
 from curve_kube.objects.meta import SELECTED_NODE, KubeObject, LabelSelector, Record, find_condition
 from curve_kube.objects.pods import Pod
+from curve_kube.objects.scheduling import CORDON, find_untolerated, format_taint
 from curve_kube.objects.snapshots import VolumeSnapshot, VolumeSnapshotClass
 from curve_kube.objects.storage import (
     CSIDriver,
@@ -114,7 +115,8 @@ def convert(
     volume_names = {claim.persistent_volume for claim in claims}
 
     unfinished = [pod for pod in _of_kind(objects, Pod) if not pod.has_ended]
-    pods = [_pod(each, namespace) for each in unfinished]
+    nodes = {each.name: each for each in _of_kind(objects, Node)}
+    pods = [_with_required_node(_pod(each, namespace), each, nodes) for each in unfinished]
     driver_pods = None if "Pod" in failures else unfinished
     attachments = [_attachment(each) for each in _of_kind(objects, VolumeAttachment)]
 
@@ -312,6 +314,18 @@ def _pod(item: Pod, namespace: str) -> kube.Pod:
         restarts=sum(each.restart_count for each in item.status.container_statuses),
         created=_seconds(item.metadata.creation_timestamp),
     )
+
+
+def _with_required_node(record: kube.Pod, item: Pod, nodes: Mapping[str, Node]) -> kube.Pod:
+    """Add the node for which one of Curve's pods is waiting, and the taint or cordon that keeps it away."""
+    affinity = item.spec.affinity.node_affinity.required
+    if record.component and not record.node and affinity and (node := nodes.get(affinity.only_node)):
+        record.required_node = node.name
+        taints = [CORDON, *node.spec.taints] if node.spec.unschedulable else node.spec.taints
+        # Kubernetes taints every node that is not ready, which is then the cause.
+        if node.is_ready and (taint := find_untolerated(taints, item.spec.tolerations)):
+            record.taint = format_taint(taint)
+    return record
 
 
 def _node(item: Node) -> kube.Node:

@@ -16,7 +16,7 @@ from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CurveReplic
 from curve_kube.objects.meta import KubeObject, ObjectMeta
 from curve_kube.objects.pods import Container, Pod, PodSpec
 from curve_kube.objects.snapshots import VolumeSnapshot
-from curve_operator import inventory
+from curve_operator import inventory, node_leases
 from curve_operator.dashboard.databases import fetch_databases
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.config import ClientConfig
@@ -68,6 +68,9 @@ class StateSource:
         if self._records is None:
             await self._read_kubernetes()
         self._state = await collect_state(self._mds, self._tls, self._targets, self._records, previous=self._state)
+        # A silent daemon raises the question whether its node is down. The listed objects are too old to answer it.
+        if self._state.kubernetes and any(scrape.error for scrape in self._state.scrapes):
+            self._state.kubernetes = await node_leases.with_renewals(self._kube, self._state.kubernetes)
         for scrape in self._state.scrapes:
             if scrape.target.component == "operator":
                 # The operator reports the phases and certificates of all its clusters.
@@ -124,5 +127,7 @@ def _reduce(item: KubeObject) -> KubeObject | None:
             return None
         containers = tuple(Container(name=each.name, args=each.args, ports=each.ports) for each in item.spec.containers)
         spec = PodSpec(node_name=item.spec.node_name, volumes=item.spec.volumes, containers=containers)
+        if not spec.node_name and not item.claim_names:
+            spec = msgspec.structs.replace(spec, affinity=item.spec.affinity, tolerations=item.spec.tolerations)
         return msgspec.structs.replace(item, spec=spec)
     return item

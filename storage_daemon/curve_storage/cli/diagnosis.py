@@ -48,7 +48,7 @@ def show_findings(findings: Sequence[Finding], output: Format) -> None:
     if findings and (first := findings[0]).severity != INFO:
         if first.scope == CLAIM:
             raise typer.Exit(10)
-        raise typer.Exit(8 if first.severity == CRITICAL else 9)
+        raise typer.Exit(8 if any(each.severity == CRITICAL and each.scope != CLAIM for each in findings) else 9)
 
 
 def exit_with_verdict(explanations: Sequence[Explanation]) -> None:

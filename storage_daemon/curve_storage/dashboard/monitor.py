@@ -14,7 +14,7 @@ from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.repeat import idle, repeat
 from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
 from curve_storage.dashboard.history import History
-from curve_storage.diagnosis.causes import fold
+from curve_storage.diagnosis.causes import fold, prioritize
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.protection import Protection, assess_protection
@@ -27,8 +27,11 @@ UNWATCHED_INTERVAL_SECONDS = 60.0
 """Seconds between collections while nobody uses the dashboard. They only feed the charts and the activity log."""
 WATCHED_FOR_SECONDS = 30.0
 """Seconds after a user's request for which the dashboard counts as watched."""
-RESUME_WAIT_SECONDS = 3.0
-"""Seconds for which the first request after a pause waits for fresh data, before it is answered from the old."""
+RESUME_WAIT_SECONDS = 8.0
+"""Seconds for which the first request after a pause waits for fresh data, before it is answered from the old.
+
+A collection takes most of this time when a node is down, which is when the old data would mislead.
+"""
 COLLECT_TIMEOUT_SECONDS = 30.0
 MAX_ACTIVITY = 1000
 CHARTED = ("read_iops", "write_iops", "read_bytes", "write_bytes", "p50", "p99")
@@ -132,7 +135,7 @@ class Monitor:
             before = self.state if self.state.time else None
             rates = await asyncio.to_thread(measure, before, state) if before else Rates()
             findings = await asyncio.to_thread(derive_findings, state, before)
-            causes = await asyncio.to_thread(fold, findings)
+            causes = prioritize(await asyncio.to_thread(fold, findings), next(iter(self.causes), None))
             await self._record_claims(state, rates)
             self._record(state, rates, causes)
             self.before = before

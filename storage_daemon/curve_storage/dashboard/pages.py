@@ -69,7 +69,7 @@ class Page:
             "collected_at": view.state.time,
             "outage": view.outage,
             "unknown": unknown,
-            "severity": view.causes[0].severity if view.causes else None,
+            "headline": view.causes[0] if view.causes else None,
             **self.build(view, query),
         }
 

@@ -57,17 +57,39 @@ claim_in_use:
   remedy: Delete those pods.
 
 node_down:
+  leads: true
   effect: degraded
   link: disks
   summary: A node is down.
   headline: ["Node {} is down.", "Nodes {} are down."]
   explains:
     [chunkserver_unstable, chunkserver_offline, local_volumes_unavailable, node_not_ready, node_plugin_down,
-     etcd_unavailable, mds_unreachable, pod_not_ready, metrics_unreachable]
+     etcd_unavailable, mds_unreachable, pod_not_ready, metrics_unreachable, node_cordoned, node_tainted,
+     kubelet_unreachable, mds_unknown]
   remedy: >-
     Check the node's power and network, and start it. If it will not return,
     [replace it](../how-to/recover-from-node-failure.md). If most nodes will not, run `kubectl curve rescue NODE...`.
   runbook: how-to/recover-from-node-failure.md
+node_cordoned: &refusing
+  effect: degraded
+  link: disks
+  summary: A node is cordoned, so Curve's daemons cannot start on it.
+  headline:
+    - Node {} is cordoned, so Curve's daemons cannot start on it.
+    - Nodes {} are cordoned, so Curve's daemons cannot start on them.
+  explains:
+    [chunkserver_unstable, chunkserver_offline, local_volumes_unavailable, etcd_unavailable, mds_unreachable,
+     pod_not_ready]
+  remedy: Uncordon the node when its maintenance has ended.
+  runbook: how-to/nodes-and-disks.md#drain-a-node
+node_tainted:
+  <<: *refusing
+  summary: A node has a taint, so Curve's daemons cannot start on it.
+  headline:
+    - Node {} has a taint, so Curve's daemons cannot start on it.
+    - Nodes {} have taints, so Curve's daemons cannot start on them.
+  remedy: Remove the taint, or add a toleration to the daemons' `placement` in the CurveCluster.
+  runbook: troubleshooting/cluster.md#the-cluster-does-not-become-ready
 etcd_unavailable:
   severity: critical
   effect: may_block
@@ -90,6 +112,14 @@ mds_unreachable:
     Check that the MDS and a majority of the etcd members are running and reachable. If most of their nodes are
     permanently lost, run `kubectl curve rescue NODE...`.
   runbook: CurveNoMdsLeader
+dns_unavailable:
+  severity: critical
+  effect: may_block
+  link: metadata service
+  summary: DNS does not answer, so new connections to the MDS fail.
+  explains: *without_mds
+  remedy: Repair the DNS service, such as CoreDNS in kube-system, and check that NetworkPolicies allow requests to it.
+  runbook: how-to/diagnose.md#when-facts-are-missing
 restore_waiting:
   effect: may_block
   link: volume
@@ -656,6 +686,18 @@ other_reason:
   summary: The MDS reports a problem that this version does not know.
   remedy: Use the same version of Curve as the cluster.
   runbook: reference/health-reasons.md
+kubelet_unreachable:
+  summary: A kubelet cannot be reached, so the state of its node's daemons is unknown.
+  headline:
+    - The kubelet of node {} cannot be reached, so the state of its daemons is unknown.
+    - The kubelets of nodes {} cannot be reached, so the state of their daemons is unknown.
+  explains: [mds_unknown]
+  remedy: Check the node, its kubelet, and the network from the API server to it.
+  runbook: how-to/diagnose.md#when-facts-are-missing
+mds_unknown:
+  summary: The diagnosis could not ask the MDS, so the cluster's health is unknown.
+  remedy: Remove the cause that the evidence names, and repeat the diagnosis.
+  runbook: how-to/diagnose.md#when-facts-are-missing
 metrics_unreachable:
   summary: The metrics of some daemons could not be read.
   headline: ["The daemon {} does not answer.", "The daemons {} do not answer."]

@@ -51,17 +51,29 @@ def fold(findings: Iterable[Finding]) -> list[Finding]:
     return prioritize([*sorted((each.summarize() for each in incidents.values()), key=rank), *single])
 
 
-def prioritize(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort findings by importance: the cluster's problems first, and then those of single PVCs.
+def prioritize(findings: Iterable[Finding], headline: Finding | None = None) -> list[Finding]:
+    """Sort findings by importance: a node that is down, the cluster's other problems, and then those of single PVCs.
 
     Each group is ordered by severity, and then by the number of affected PVCs. Informational findings come last.
+
+    A caller that repeats the diagnosis passes the previous `headline`. While that lasts, it stays ahead of those that
+    merely affect more PVCs, whose number changes from one moment to the next.
     """
+    leading = {code for code, entry in entries().items() if entry.leads}
+
+    def is_headline(finding: Finding) -> bool:
+        if headline is None or finding.code != headline.code:
+            return False
+        return finding.scope != CLAIM or finding.subject == headline.subject
+
     return sorted(
         findings,
         key=lambda each: (
             each.severity == INFO,
             each.scope == CLAIM,
+            each.code not in leading,
             SEVERITIES.index(each.severity),
+            not is_headline(each),
             -len(each.claims),
         ),
     )

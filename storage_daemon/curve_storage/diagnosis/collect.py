@@ -8,13 +8,18 @@ calls its replica moves and leader transfers `operators`.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
+import socket
+import threading
 import time
 from collections.abc import Awaitable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 import aiohttp
+from msgspec.structs import replace
 
 from curve_storage.aio.pacing import cooperatively
 from curve_storage.client.backups import BackupClient
@@ -28,6 +33,7 @@ from curve_storage.proto import backups_pb2, filesystems_pb2, replications_pb2, 
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.startup.config import TlsFiles
+from curve_storage.system.network import host_of
 from curve_storage.units import MiB
 
 T = TypeVar("T")
@@ -94,12 +100,38 @@ async def _read_mds(mds: MdsClient | None, tls: TlsFiles | None, previous: Clust
     try:
         status = await mds.admin.GetStatus(pb.Empty(), timeout=TIMEOUT_SECONDS)
     except CurveError as error:
-        return without_mds(time.time(), str(error))
+        dns_error = await find_dns_error(host_of(mds.addresses[0]))
+        return replace(without_mds(time.time(), str(error)), dns_error=dns_error)
     state = ClusterState(time=time.time(), status=convert.status(status))
     await asyncio.gather(
         _read_topology(mds, state), _read_volumes(mds, state), _read_backups(mds, tls, state, previous)
     )
     return state
+
+
+async def find_dns_error(host: str) -> str:
+    """Return why no DNS server answers for a host, or "". That the name does not exist is an answer."""
+    with suppress(ValueError):
+        ipaddress.ip_address(host)
+        return ""
+    result: Future[str] = Future()
+    result.set_running_or_notify_cancel()
+
+    def look_up() -> None:
+        try:
+            socket.getaddrinfo(host, None)
+        except (OSError, UnicodeError) as error:
+            is_unanswered = isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
+            result.set_result(f"cannot look up {host}: {error}" if is_unanswered else "")
+        else:
+            result.set_result("")
+
+    # A lookup cannot be cancelled, and the program would wait at its exit for a thread of an executor.
+    threading.Thread(target=look_up, daemon=True).start()
+    try:
+        return await asyncio.wait_for(asyncio.wrap_future(result), TIMEOUT_SECONDS)
+    except TimeoutError:
+        return f"cannot look up {host}: no DNS server answers within {TIMEOUT_SECONDS:g} s"
 
 
 async def _ask(state: ClusterState, part: str, call: Awaitable[T], empty: T, *, peer: str = "the MDS") -> T:

@@ -79,7 +79,8 @@ def _check_completeness(state: ClusterState) -> Iterator[Finding]:
     for reason, names in parts.items():
         yield make_finding("incomplete", "cluster", f"{', '.join(names)}: {reason}")
     for scrape in state.scrapes:
-        if scrape.error:
+        # An unreachable kubelet has a finding of its own, and says nothing about the daemon.
+        if scrape.error and not scrape.kubelet_unreachable:
             name = scrape.target.name
             place = f"node/{scrape.target.node}/{scrape.target.component}".rstrip("/")
             yield make_finding("metrics_unreachable", f"daemon/{name}", scrape.error, name=name, places=[place])

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 SNAPSHOT: Final = "snapshot"
 BACKUP: Final = "backup"
+CORDON: Final = "node.kubernetes.io/unschedulable:NoSchedule"
 
 
 class Schedule(Struct, kw_only=True):
@@ -97,6 +98,8 @@ class Pod(Struct, kw_only=True):
         claims: The names of its claims, without the namespace.
         component: The part of Curve that it runs, or "" for a user's pod.
         problem: Why it is not scheduled, or why a container is waiting.
+        required_node: The only node on which one of Curve's unscheduled pods can run, or "".
+        taint: The taint that keeps it off that node, as `kubectl taint` writes it, or "". A cordon is CORDON.
     """
 
     namespace: str
@@ -109,20 +112,33 @@ class Pod(Struct, kw_only=True):
     problem: str = ""
     restarts: int = 0
     created: float = 0.0
+    required_node: str = ""
+    taint: str = ""
 
     @property
     def place(self) -> str:
         """The pod's location as node/NODE/COMPONENT, by which findings about the same fault are matched."""
-        return f"node/{self.node}/{self.component}"
+        return f"node/{self.node or self.required_node}/{self.component}"
 
 
 class Node(Struct, kw_only=True):
-    """The fields of a Kubernetes Node that a diagnosis needs."""
+    """The fields of a Kubernetes Node that a diagnosis needs.
+
+    Attributes:
+        renews_lease: Whether its kubelet's last heartbeat is recent, or None if that is not known. A node that has lost
+            its power stops renewing at once, but remains `ready` for 50 seconds.
+    """
 
     name: str
     ready: bool = True
     unschedulable: bool = False
     kernel: str = ""
+    renews_lease: bool | None = None
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether Kubernetes has stopped hearing from the node."""
+        return not self.ready or self.renews_lease is False
 
 
 class Event(Struct, kw_only=True):

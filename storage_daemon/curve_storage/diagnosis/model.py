@@ -282,6 +282,8 @@ class ClusterState(Struct, kw_only=True):
         standby_copies: These are also unknown if the backups are.
         backups_time: When the backups and the copies were listed, which happens less often than the rest.
         kubernetes: None outside Kubernetes.
+        is_mds_asked: False if the observer could not even send its request to the MDS.
+        dns_error: Why the name of the MDS could not be looked up, if no DNS server has answered.
         unknown: The names of the other fields that could not be read, each with the reason.
     """
 
@@ -301,6 +303,8 @@ class ClusterState(Struct, kw_only=True):
     moves: list[Move] = []
     scrapes: list[Scrape] = []
     kubernetes: Kubernetes | None = None
+    is_mds_asked: bool = True
+    dns_error: str = ""
     unknown: dict[str, str] = {}
 
     @property

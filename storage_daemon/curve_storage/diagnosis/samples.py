@@ -39,12 +39,16 @@ class Series(Struct, gc=False):
 
 
 class Scrape(Struct, kw_only=True):
-    """The metrics of a daemon at `time`, in seconds since 1970, or the reason why they could not be read."""
+    """The metrics of a daemon at `time`, in seconds since 1970, or the reason why they could not be read.
+
+    `kubelet_unreachable` means that the request did not get as far as the daemon, so the error says nothing about it.
+    """
 
     target: Target
     time: float
     series: list[Series] = []
     error: str = ""
+    kubelet_unreachable: bool = False
 
 
 def parse(text: str) -> list[Series]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -205,6 +206,21 @@ def test_commands_in_a_pod_name_the_user_for_the_audit_log(
         assert kubectl.build_curve_command() == ["env", "CURVE_CLAIMED_USER=alice", "curve"]
     finally:
         kubectl.stop_proxy()
+
+
+def test_doctor_names_a_ready_node_whose_lease_is_overdue(plugin: Plugin, kubernetes: ControlPlane) -> None:
+    def lease(node: str, age: int) -> dict[str, Any]:
+        renewed = (datetime.now(UTC) - timedelta(seconds=age)).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        spec = {"renewTime": renewed, "leaseDurationSeconds": 40}
+        return item("Lease", f"kube-node-lease/{node}", "coordination.k8s.io/v1", spec=spec)
+
+    kubernetes.apply(lease("good", 0), lease("bare", 16))
+    try:
+        first = plugin.data("doctor", "--as=storage-admins", status=8)[0]
+    finally:
+        run(kubernetes, "delete", "leases", "--all", "-n", "kube-node-lease")
+    assert first["summary"] == "Nodes bare and down are down."
+    assert "the kubelet of bare has stopped renewing its Lease" in first["evidence"]
 
 
 def test_status_reports_what_it_could_not_read(plugin: Plugin) -> None:

@@ -84,12 +84,12 @@ def test_stall_of_a_claim_on_other_disks_is_not_folded() -> None:
     assert len(outline(cluster(extra=stalled, status=reporting(("disk_full", 4))))) == 2
 
 
-@pytest.mark.parametrize(("node", "first"), [("n2", "node_down"), ("n4", "mds_unreachable")])
-def test_outage_of_the_mds_is_blamed_only_on_the_node_of_its_pod(node: str, first: str) -> None:
+@pytest.mark.parametrize(("node", "cause"), [("n2", "node_down"), ("n4", "mds_unreachable")])
+def test_outage_of_the_mds_is_blamed_only_on_the_node_of_its_pod(node: str, cause: str) -> None:
     state = with_dead_nodes("n2")
     state.status = None
     state.kubernetes.pods.append(kube.Pod(namespace="curve", name="mds-0", node=node, component="mds"))
-    assert outline(state)[0][0] == first
+    assert [codes[0] for codes in outline(state) if "mds_unreachable" in codes] == [cause]
 
 
 def test_cause_that_affects_more_claims_comes_first() -> None:

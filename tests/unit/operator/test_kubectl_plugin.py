@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import json
 import os
 import re
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +18,19 @@ import typer
 from aiohttp import web
 from rich.console import Console
 
-from curve_kube.objects.core import Node
+from curve_kube.objects.core import Lease, Node
 from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.decoding import from_manifest
 from curve_kube.objects.meta import ObjectMeta
 from curve_kube.objects.pods import Pod
-from curve_kubectl import main, options, preflight, probe, status
+from curve_kubectl import client, collector, main, options, preflight, probe, status
 from curve_kubectl.client import Kubectl
-from curve_kubectl.proxy import ProxyConnection
+from curve_kubectl.collector import Collector
+from curve_kubectl.proxy import KubeletUnreachable, ProxyConnection
 from curve_kubectl.redaction import Redactor
 from curve_operator import inventory, names
+from curve_operator.dashboard import source
+from curve_operator.node_leases import judge_leases
 from curve_storage.cli.main import app as curve
 from curve_storage.crypto import keyring
 from curve_storage.diagnosis import kube, samples
@@ -123,7 +128,103 @@ def driver_pod(name: str, component: str, *, namespace: str = "a", ready: bool =
     return from_manifest(Pod, manifest)
 
 
-def test_commands_prefer_a_ready_controller_and_never_use_another_node() -> None:
+@pytest.fixture
+def answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Install a kubectl whose `exec` prints the file with the pod's name in this directory, and hangs without one."""
+    script = f'for each; do case $each in pod/*) cat "{tmp_path}/${{each#pod/}}" || exec sleep 600;; esac; done'
+    (tmp_path / "kubectl").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "kubectl").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    return tmp_path
+
+
+def test_command_avoids_a_ready_controller_whose_node_has_lost_its_power(answers: Path) -> None:
+    (answers / "n1").touch()
+    pods = [driver_pod(f"n{index}", "controller") for index in range(3)]
+    assert Kubectl(namespace="a").choose_container(pods).pod == "n1"
+
+
+def collector_of(monkeypatch: pytest.MonkeyPatch, *controllers: str) -> Collector:
+    monkeypatch.setattr(Kubectl, "start_proxy", lambda _: "")
+    found = Collector(Kubectl(namespace="a"))
+    found.objects = [driver_pod(name, "controller") for name in controllers]
+    return found
+
+
+def test_state_comes_from_the_controller_that_reaches_the_mds(answers: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (answers / "cut-off").write_text('{"time": 1}')
+    (answers / "garbled").write_text("{")
+    (answers / "working").write_text('{"time": 2, "status": {}}')
+    monkeypatch.setattr(collector, "_PATIENCE_SECONDS", 30.0)
+    assert collector_of(monkeypatch, "dead", "cut-off", "garbled", "working")._ask_mds().time == 2
+    monkeypatch.setattr(collector, "_PATIENCE_SECONDS", 0.0)
+    assert collector_of(monkeypatch, "dead", "cut-off")._ask_mds().time == 1
+    monkeypatch.setattr(collector, "_COMMAND_SECONDS", 0.1)
+    assert not collector_of(monkeypatch, "dead")._ask_mds().is_mds_asked
+
+
+@pytest.mark.parametrize(("answer", "is_kubelet"), [(None, True), (500, True), (403, False)])
+async def test_scrape_tells_an_unreachable_kubelet_from_other_failures(
+    tmp_path_factory: pytest.TempPathFactory, answer: int | None, is_kubelet: bool
+) -> None:
+    async def forward(request: web.BaseRequest) -> web.Response:
+        if answer is None:
+            await ended.wait()
+        return web.Response(status=answer or 200)
+
+    ended = asyncio.Event()
+    path = str(tmp_path_factory.mktemp("proxy") / "api")
+    runner = web.ServerRunner(web.Server(forward))
+    await runner.setup()
+    try:
+        await web.UnixSite(runner, path).start()
+        async with ProxyConnection(path) as connection:
+            with pytest.raises(Unavailable) as raised:
+                await connection.scrape("a", "pod", 9100, connect_seconds=30 if answer else 0.05)
+    finally:
+        ended.set()
+        await runner.cleanup()
+    assert isinstance(raised.value, KubeletUnreachable) == is_kubelet
+
+
+@pytest.mark.parametrize("clock_error", [0, 3600, -3600])
+def test_lease_is_overdue_after_15_seconds_whatever_the_observers_clock_says(clock_error: int) -> None:
+    now = datetime(2026, 1, 1, tzinfo=UTC)
+    leases = [
+        from_manifest(
+            Lease, {"metadata": {"name": name}, "spec": {"renewTime": (now - timedelta(seconds=age)).isoformat()}}
+        )
+        for name, age in (("fresh", 0), ("due", 11), ("dead", 15))
+    ]
+    assert judge_leases(leases, now.timestamp() + clock_error) == {"fresh": True, "due": True, "dead": False}
+
+
+@pytest.mark.parametrize(
+    ("spec", "tolerations", "taint"),
+    [
+        ({"unschedulable": True}, [], kube.CORDON),
+        ({"taints": [{"key": "gpu", "effect": "NoSchedule"}]}, [], "gpu:NoSchedule"),
+        ({"unschedulable": True}, [{"operator": "Exists"}], ""),
+    ],
+)
+def test_pending_daemon_is_matched_with_what_keeps_it_off_its_node(spec: Any, tolerations: Any, taint: str) -> None:
+    status = {"conditions": [{"type": "Ready", "status": "True"}]}
+    node = from_manifest(Node, {"metadata": {"name": "n1"}, "spec": spec, "status": status})
+    terms = [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]}]
+    affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
+    metadata = {"name": "disk-0", "namespace": "a", "labels": names.labels("curve", "chunkserver")}
+    pod = from_manifest(Pod, {"metadata": metadata, "spec": {"affinity": affinity, "tolerations": tolerations}})
+    for each in (pod, source._reduce(pod)):
+        (record,) = inventory.convert([node, each], "a").pods
+        assert (record.required_node, record.taint) == ("n1", taint)
+
+
+def test_commands_prefer_a_ready_controller_and_never_use_another_node(
+    answers: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "_PROBE_PATIENCE_SECONDS", 30.0)
+    for name in ("n0", "n2"):
+        (answers / name).touch()
     kubectl = Kubectl(namespace="a")
     pods = [driver_pod("n0", "controller", ready=False), driver_pod("n1", "volumehost"), driver_pod("n2", "controller")]
     assert kubectl.choose_container(pods)[0] == "n2"

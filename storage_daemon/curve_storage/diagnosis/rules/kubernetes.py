@@ -78,7 +78,7 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
         # Only Curve's own pods have a `component`.
         if pod.component and not pod.ready and pod.problem and state.time - pod.created > _STARTUP_SECONDS:
             evidence = f"pod {pod.name}: {pod.problem}"
-            places = [pod.place] if pod.node else []
+            places = [pod.place] if pod.node or pod.required_node else []
             yield make_finding("pod_not_ready", f"pod/{pod.name}", evidence, name=pod.name, places=places)
 
 

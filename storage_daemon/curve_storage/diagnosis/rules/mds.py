@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from curve_storage.diagnosis.catalog import entries, make_finding, remedy
+from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import Backup, ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
@@ -75,18 +76,44 @@ def _check_damaged_backups(state: ClusterState) -> Iterator[Finding]:
 
 
 def _report_outage(state: ClusterState) -> Finding:
-    code = "mds_unreachable"
+    """Return why the MDS's status is missing, which may be a fault of the cluster or only of the observer."""
+    claims = [volume.name for volume in state.volumes]
     evidence = state.unknown.get("status", "")
-    components = ["etcd", "mds"]
+    if state.dns_error:
+        return make_finding("dns_unavailable", "cluster", state.dns_error, claims)
     if (etcd_up := state.values("curve_mds_etcd_up")) and not any(etcd_up):
-        code = "etcd_unavailable"
         evidence = "no running MDS gets an answer from etcd"
-        components = ["etcd"]
-    pods = state.kubernetes.pods if state.kubernetes else []
-    # The places let a failed node explain the outage. Without a failed pod, use a place that no node contains, because
-    # a finding without any would be matched by its claims instead.
-    places = [pod.place for pod in pods if pod.component in components and pod.node and not pod.ready] or ["cluster"]
-    return make_finding(code, "cluster", evidence, (volume.name for volume in state.volumes), places=places)
+        return make_finding("etcd_unavailable", "cluster", evidence, claims, places=_find_failed_pods(state, "etcd"))
+    if not _is_outage_confirmed(state):
+        return make_finding("mds_unknown", "cluster", evidence, places=_find_failed_pods(state, "controller"))
+    return make_finding("mds_unreachable", "cluster", evidence, claims, places=_find_failed_pods(state, "etcd", "mds"))
+
+
+def _is_outage_confirmed(state: ClusterState) -> bool:
+    """Return whether the MDS is known to be down, as opposed to being out of the observer's reach."""
+    objects = state.kubernetes
+    # The observer reaches no daemon at all, although nothing is known to be wrong with the way to them.
+    is_cut_off = bool(state.scrapes) and all(each.error and not each.kubelet_unreachable for each in state.scrapes)
+    if objects is None or (state.is_mds_asked and not is_cut_off):
+        return True
+    leaders = state.values("curve_mds_leader")
+    if any(leaders) or "pods" in objects.unknown:
+        return False
+    suspect = {node.name for node in objects.nodes if node.is_suspect}
+    running = [pod for pod in objects.pods if pod.component == "mds" and pod.ready and pod.node not in suspect]
+    # Each MDS that may be running has said that it does not lead.
+    return len(leaders) >= len(running)
+
+
+def _find_failed_pods(state: ClusterState, *components: str) -> list[str]:
+    """Return the places of the components' failed pods, which let a failed node explain a finding."""
+    objects = state.kubernetes or Kubernetes()
+    # The pods of a node that has lost its power remain ready for almost a minute.
+    silent = {node.name for node in objects.nodes if node.is_suspect}
+    silent |= {scrape.target.node for scrape in state.scrapes if scrape.kubelet_unreachable}
+    pods = (pod for pod in objects.pods if pod.component in components and (pod.node or pod.required_node))
+    # Without a failed pod, use a place that no node contains, because a finding without any is matched by its claims.
+    return [pod.place for pod in pods if not pod.ready or pod.node in silent] or ["cluster"]
 
 
 def _locate(code: str, disk: Disk | None, pool: str) -> tuple[str, list[str]]:

@@ -1,4 +1,4 @@
-"""Find the nodes on which nothing responds.
+"""Find the nodes on which nothing responds, and those on which the daemons cannot start.
 
 A *scrape* is an attempt to read a daemon's metrics. `state.replica_doubt` is set while the MDS cannot judge the health
 of replicas yet.
@@ -7,52 +7,81 @@ of replicas yet.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from curve_storage.diagnosis.catalog import make_finding
-from curve_storage.diagnosis.kube import Kubernetes
+from curve_storage.diagnosis.kube import CORDON, Kubernetes
 from curve_storage.diagnosis.model import ClusterState, Disk
 from curve_storage.diagnosis.report import Finding, format_names
 from curve_storage.model.pool_names import is_local_pool
 
 
 def check_nodes(state: ClusterState) -> Iterator[Finding]:
-    """Yield a finding for each node that is down.
-
-    That takes two witnesses: no daemon on the node responds, and either Kubernetes reports it as not ready or several
-    of its disks are silent. A single silent daemon may simply have crashed.
-    """
+    """Yield a finding for each node that is down, that keeps out its daemons, or whose kubelet cannot be reached."""
     objects = state.kubernetes or Kubernetes()
     silent: dict[str, list[Disk]] = defaultdict(list)
-    alive = {scrape.target.node for scrape in state.scrapes if not scrape.error}
     for disk in state.disks:
         if disk.state in ("unstable", "offline"):
             silent[disk.node].append(disk)
-        # The MDS remembers a disk's error after its daemon has gone, and a new leader assumes that disks are online.
-        elif disk.state != "error" and not state.replica_doubt:
-            alive.add(disk.node)
+    unreached = {scrape.target.node: scrape.error for scrape in state.scrapes if scrape.kubelet_unreachable}
+    for node, signs in sorted(_find_down_nodes(state, objects, silent, unreached.keys()).items()):
+        yield _report(state, "node_down", node, silent[node], ", and ".join(signs))
+    for pod in objects.pods:
+        if pod.taint:
+            node = pod.required_node
+            code = "node_cordoned" if pod.taint == CORDON else "node_tainted"
+            cause = "is cordoned" if pod.taint == CORDON else f"has the taint {pod.taint}"
+            yield _report(state, code, node, silent[node], f"pod {pod.name} needs {node}, which {cause}")
+    for node, error in unreached.items():
+        yield make_finding("kubelet_unreachable", f"node/{node}", error, name=node, places=[f"node/{node}"])
+
+
+def _find_down_nodes(
+    state: ClusterState, objects: Kubernetes, silent: Mapping[str, list[Disk]], unreached: Collection[str]
+) -> dict[str, list[str]]:
+    """Return the signs of failure of each node that is down.
+
+    That takes two witnesses. One is that no daemon on the node responds. The other is that Kubernetes has stopped
+    hearing from the node or cannot reach it, or that several of its disks are silent. A single silent daemon may simply
+    have crashed.
+    """
+    alive = {scrape.target.node for scrape in state.scrapes if not scrape.error}
     # If no daemon at all could be scraped, the scrapes prove nothing, so believe Kubernetes.
-    if all(scrape.error for scrape in state.scrapes):
-        alive.update(node.name for node in objects.nodes if node.ready)
+    if not alive:
+        alive.update(node.name for node in objects.nodes if not node.is_suspect)
+    # The MDS remembers a disk's error after its daemon has gone, and a new leader assumes that disks are online.
+    if not state.replica_doubt:
+        alive.update(disk.node for disk in state.disks if disk.state not in ("unstable", "offline", "error"))
+    signs: dict[str, list[str]] = defaultdict(list)
     # `objects.pods` has only the pods that belong to Curve or use its claims, so unrelated nodes are ignored.
-    not_ready = {node.name for node in objects.nodes if not node.ready} & {pod.node for pod in objects.pods}
-    with_silent_disks = {node for node, disks in silent.items() if len(disks) > 1}
-    for node in sorted((not_ready | with_silent_disks) - alive):
-        yield _report(state, node, silent[node], node in not_ready)
+    used = {pod.node or pod.required_node for pod in objects.pods}
+    for node in objects.nodes:
+        if node.name in used and not node.ready:
+            signs[node.name].append(f"Kubernetes reports {node.name} as not ready")
+        elif node.name in used and node.renews_lease is False:
+            signs[node.name].append(f"the kubelet of {node.name} has stopped renewing its Lease")
+        # If the kubelet still reports and no disk is missed, only the API server's way to it may be broken.
+        if node.name in unreached and (not node.renews_lease or silent.get(node.name)):
+            signs[node.name].append(f"the API server cannot reach the kubelet of {node.name}")
+    # The disks of a drained node are silent too.
+    drained = {pod.required_node for pod in objects.pods if pod.taint}
+    for name, disks in silent.items():
+        if disks and (name in signs or (len(disks) > 1 and name not in drained)):
+            noun = "disks" if len(disks) > 1 else "disk"
+            listed = format_names([str(each) for each in sorted(disk.id for disk in disks)])
+            signs[name].append(f"no heartbeats arrive from {noun} {listed} on {name}")
+    return {name: found for name, found in signs.items() if name not in alive}
 
 
-def _report(state: ClusterState, node: str, disks: list[Disk], is_not_ready: bool) -> Finding:
+def _report(state: ClusterState, code: str, node: str, disks: list[Disk], evidence: str) -> Finding:
+    """Return a finding about a node whose `disks` are silent."""
     ids = {disk.id for disk in disks}
-    signs = [f"Kubernetes reports {node} as not ready"] if is_not_ready else []
-    if disks:
-        noun = "disks" if len(disks) > 1 else "disk"
-        listed = f"{noun} {format_names([str(each) for each in sorted(ids)])}"
-        signs.append(f"no heartbeats arrive from {listed} on {node}")
-    # A claim is affected if it has replicas on the node, is attached to it, or is needed by one of its pods.
+    # A claim is affected if it has replicas on the node. If the node is down, so is one that it or its pods use.
     claims = state.volumes_on(lambda each: not ids.isdisjoint(each.disks))
-    pods = state.kubernetes.pods if state.kubernetes else []
-    wanted = {f"{pod.namespace}/{name}" for pod in pods if pod.node == node for name in pod.claims}
-    claims += [volume.name for volume in state.volumes if node in volume.nodes or volume.name in wanted]
+    if code == "node_down":
+        pods = state.kubernetes.pods if state.kubernetes else []
+        wanted = {f"{pod.namespace}/{name}" for pod in pods if pod.node == node for name in pod.claims}
+        claims += [volume.name for volume in state.volumes if node in volume.nodes or volume.name in wanted]
     # Findings at these places can be shown as effects of this one. A local pool has no replicas on other nodes.
     places = [f"node/{node}", *(f"pool/{disk.pool}" for disk in disks if is_local_pool(disk.pool))]
-    return make_finding("node_down", f"node/{node}", ", and ".join(signs), claims, name=node, places=places)
+    return make_finding(code, f"node/{node}", evidence, claims, name=node, places=places)
