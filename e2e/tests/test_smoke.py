@@ -77,11 +77,11 @@ def test_burst_of_pvcs_is_bound_to_distinct_volumes(box: KubeCluster, work: Work
         work.delete(*(f"pvc/{name}" for name in names))
 
 
-def test_tiny_pvc_is_rounded_up_and_oversized_pvc_fails_with_event(box: KubeCluster, work: Workload) -> None:
+def test_tiny_pvc_gets_its_size_and_oversized_pvc_fails_with_event(box: KubeCluster, work: Workload) -> None:
     box.apply(claim("tiny", "100Mi"), claim("huge", "500Ti"))
     try:
         box.wait("tiny claim bound", lambda: work.bound("tiny"), 60)
-        assert box.get("pvc", "tiny", "-n", "default")["status"]["capacity"]["storage"] == "1Gi"
+        assert box.get("pvc", "tiny", "-n", "default")["status"]["capacity"]["storage"] == "100Mi"
 
         def told() -> list[str]:
             items = box.get("events", "-n", "default", "--field-selector", "involvedObject.name=huge")["items"]

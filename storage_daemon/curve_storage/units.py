@@ -32,6 +32,11 @@ _SUFFIX: Final = {
 _SIZE: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kKMGTP]i?|)(?:B|iB)?\s*$")
 
 
+def in_whole_chunks(size: int) -> int:
+    """Return the bytes that a volume of `size` bytes takes in its pool when it is completely written."""
+    return -(-size // CHUNK_SIZE) * CHUNK_SIZE
+
+
 def parse_size(text: str | int) -> int:
     """Convert a Kubernetes-style quantity to bytes. Raise InvalidArgument if it is malformed."""
     if isinstance(text, int):

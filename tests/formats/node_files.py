@@ -81,7 +81,7 @@ class DiskMarkers(Sample):
         disk_setup.mark(directory, disk_setup.Owner("first-uid", "curve-system/curve"), "the disk")
         os.close(owner.claim(VolumeHostConfig(root=directory, node="node"), self._MDS))
         pool_size.store(directory, self._POOL_SIZE)
-        (directory / "device").write_bytes(bytes(4 * MiB))
+        (directory / "device").write_bytes(bytes(8 * MiB))
         asyncio.run(blank_check.write_marker(str(directory / "device")))
 
     def check(self, directory: Path) -> None:
@@ -90,7 +90,7 @@ class DiskMarkers(Sample):
         disk_setup.mark(directory, disk_setup.Owner("second-uid", "curve-system/curve"), "the disk")
         assert owner._read_record(VolumeHostConfig(root=directory, node="node")) == self._MDS
         assert pool_size.load(directory) == self._POOL_SIZE
-        assert asyncio.run(blank_check.read_marker(str(directory / "device"))) == [4 * MiB]
+        assert asyncio.run(blank_check.read_marker(str(directory / "device"))) == [8 * MiB]
 
 
 class DataProcessState(Sample):

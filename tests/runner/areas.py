@@ -52,7 +52,7 @@ AREAS = {
     "backups": Area(
         unit="snapshotclone",
         simulation="*backup* bad_blocks encryption instant_restore replication* restore_independence snapshot_* "
-        "task_expiry volume_properties",
+        "task_expiry volume_properties volume_sizes",
         integration="playground/test_*backup*.py playground/test_replication.py playground/test_snapshots.py",
         needs_all_tools=True,
     ),

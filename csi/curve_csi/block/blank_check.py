@@ -4,8 +4,9 @@ A region counts as blank only if it was read successfully and contains zeros. Re
 read is an error. Tools such as blkid would report it as "no signature found".
 
 mkfs is not atomic. If it is killed, the device is neither blank nor a file system, and looks like damaged user data.
-The driver therefore writes a marker before mkfs and removes it afterwards. The marker is near the end of the first GiB,
-where neither mkfs.ext4 nor mkfs.xfs writes. It survives the loss of the node, and stays in place when the volume grows.
+The driver therefore writes a marker before mkfs and removes it afterwards. The marker survives the loss of the node.
+It is at the last of a few fixed places that the device has, so it is found again after the volume has grown. mkfs.ext4
+does not write there. mkfs.xfs may, but only after its superblock, which has a marker of its own (`xfs_in_progress`).
 
 The marker alone proves nothing, because something else may have written to the volume since. The content counts as an
 interrupted mkfs only if it has no signature, starts with zeros (mkfs writes the superblock last), and has zeros
@@ -38,6 +39,9 @@ IDLE_TIMEOUT = 600.0
 """Seconds without progress after which a scan of the device is aborted."""
 MARK_SIZE = 4 * KiB
 MARK = b"curve-csi: mkfs has begun on this volume and has not ended. Bytes of the volume then: %b\n"
+# The marker is 1 MiB before one of these offsets. That avoids the end of the device, of which mkfs clears up to
+# 128 KiB, and the copies of ext4's superblock.
+_MARK_BOUNDS = (8 * MiB, 32 * MiB, 128 * MiB, GiB)
 _MARK = re.compile(MARK.replace(b"%b", rb"([\d ]+)") + rb"\0*")
 
 # The positions of fields in the XFS superblock (struct xfs_dsb).
@@ -75,16 +79,19 @@ async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int
         Unavailable: A part of the device could not be read.
     """
     size = size_of(device)
-    marker = marker_offset(size)
-    skipped = [*exclude, (marker, marker + MARK_SIZE)]
+    skipped = list(exclude)
+    # The mkfs of a large device may have written to a place that only a smaller one uses for its marker.
+    places = [offset for offset in marker_offsets(size) if not any(start <= offset < end for start, end in skipped)]
+    skipped += [(offset, offset + MARK_SIZE) for offset in places]
     if not everywhere and size > 2 * SIGNATURE_REGION_SIZE:
         skipped.append((SIGNATURE_REGION_SIZE, size - SIGNATURE_REGION_SIZE))
     # An empty range splits off a small first read. It reveals a file system, so a volume in use costs only that read.
     skipped.append((FIRST_READ_SIZE, FIRST_READ_SIZE))
     if not await _are_zeros(device, _list_gaps(skipped, size)):
         return False
-    # The marker's block was skipped above. It must hold zeros or a marker.
-    return not any(await read(device, marker, MARK_SIZE)) or bool(await read_marker(device))
+    # The marker's places were skipped above. Each must hold zeros or a marker.
+    blocks = await _read_marker_places(device)
+    return all(not any(blocks[offset]) or _parse_marker(blocks[offset], size) for offset in places)
 
 
 def _list_gaps(ranges: Iterable[tuple[int, int]], size: int) -> list[int]:
@@ -144,12 +151,9 @@ def _unreadable(device: str, reason: str) -> Unavailable:
     )
 
 
-def marker_offset(size: int) -> int:
-    """Return where the block that marks an unfinished mkfs is stored on a device of `size` bytes.
-
-    It avoids the end of the device, of which mkfs.ext4 clears 64 KiB and mkfs.xfs 128 KiB.
-    """
-    return min(size, GiB) - MiB
+def marker_offsets(size: int) -> list[int]:
+    """Return where a device of `size` bytes may have the marker of an unfinished mkfs. A new one goes to the last."""
+    return [bound - MiB for bound in _MARK_BOUNDS if bound <= size]
 
 
 def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
@@ -180,7 +184,18 @@ async def read_marker(device: str) -> list[int]:
         Unavailable: The block cannot be read.
     """
     size = size_of(device)
-    found = _MARK.fullmatch(await read(device, marker_offset(size), MARK_SIZE))
+    blocks = await _read_marker_places(device)
+    return sorted({recorded for block in blocks.values() for recorded in _parse_marker(block, size)})
+
+
+async def _read_marker_places(device: str) -> dict[int, bytes]:
+    """Return the blocks that may hold a marker, by their offsets."""
+    return {offset: await read(device, offset, MARK_SIZE) for offset in marker_offsets(size_of(device))}
+
+
+def _parse_marker(block: bytes, size: int) -> list[int]:
+    """Return the sizes that a block of a device of `size` bytes records, or none if it is no marker."""
+    found = _MARK.fullmatch(block)
     if found is None:
         return []
     # A volume never shrinks, so no attempt on this device can have seen a larger size.
@@ -190,18 +205,23 @@ async def read_marker(device: str) -> list[int]:
 async def write_marker(device: str) -> None:
     """Record on the device that mkfs is about to run, so that an interrupted run can be recognized and repeated.
 
-    The first MiB is cleared too, because mkfs refuses to overwrite an earlier attempt.
+    The first MiB is cleared too, because mkfs refuses to overwrite an earlier attempt. The device must have 8 MiB.
     """
     size = size_of(device)
     sizes = " ".join(map(str, sorted({*await read_marker(device), size})))
-    await write(device, marker_offset(size), (MARK % sizes.encode()).ljust(MARK_SIZE, b"\0"))
+    newest = marker_offsets(size)[-1]
+    await write(device, newest, (MARK % sizes.encode()).ljust(MARK_SIZE, b"\0"))
+    # A marker from before the volume has grown may lie where the larger file system has its metadata.
+    await remove_marker(device, keep=newest)
     await write(device, 0, bytes(MiB))
 
 
-async def remove_marker(device: str) -> None:
-    """Zero the block that marks an unfinished mkfs, if the device has one.
+async def remove_marker(device: str, *, keep: int | None = None) -> None:
+    """Zero the blocks that mark an unfinished mkfs, if the device has any, except the one at the offset `keep`.
 
-    Call this after mkfs and before any other write, because from then on that block may hold the user's data.
+    Call this after mkfs and before any other write, because from then on those blocks may hold the user's data.
     """
-    if await read_marker(device):
-        await write(device, marker_offset(size_of(device)), bytes(MARK_SIZE))
+    size = size_of(device)
+    for offset, block in (await _read_marker_places(device)).items():
+        if offset != keep and _parse_marker(block, size):
+            await write(device, offset, bytes(MARK_SIZE))

@@ -6,13 +6,16 @@ from collections.abc import Iterable
 
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import InvalidArgument
+from curve_storage.units import MiB
 
 Mode = csi.VolumeCapability.AccessMode
 WRITER_MODES = {Mode.SINGLE_NODE_WRITER, Mode.SINGLE_NODE_SINGLE_WRITER, Mode.SINGLE_NODE_MULTI_WRITER}
 READER_MODES = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
 SHARED_MODES = {Mode.MULTI_NODE_MULTI_WRITER, Mode.MULTI_NODE_READER_ONLY}
 """The modes that attach a volume to several nodes. They are supported only for raw block devices."""
-FILESYSTEMS = ("ext4", "xfs")
+SMALLEST_FILESYSTEMS = {"ext4": 8 * MiB, "xfs": 300 * MiB}
+"""The smallest volume for each file system. mkfs.xfs refuses a smaller one, and mkfs.ext4 omits the journal."""
+FILESYSTEMS = tuple(SMALLEST_FILESYSTEMS)
 DEFAULT_FILESYSTEM = "ext4"
 
 ControllerType = csi.ControllerServiceCapability.RPC
@@ -100,3 +103,9 @@ def filesystem(capability: csi.VolumeCapability, context_type: str = "") -> str:
             f"file system {kind!r} is not supported", where="fsType", todo=f"Use {' or '.join(FILESYSTEMS)}"
         )
     return kind
+
+
+def minimum_size(requested: Iterable[csi.VolumeCapability], context_type: str = "") -> int:
+    """Return the bytes of the smallest volume that has all the capabilities. See `filesystem` for `context_type`."""
+    kinds = [filesystem(each, context_type) for each in requested if each.HasField("mount")]
+    return max((SMALLEST_FILESYSTEMS[kind] for kind in kinds), default=MiB)

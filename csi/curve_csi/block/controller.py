@@ -107,7 +107,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         # The specification gives mutable parameters precedence over those of the StorageClass.
         overrides = io_limits.parse_mutable(request.mutable_parameters)
         throttle = overrides.applied_to(class_parameters.limits.applied_to(mds.Throttle()))
-        size = sizes.choose_size(request.capacity_range)
+        minimum = capabilities.minimum_size(request.volume_capabilities, class_parameters.filesystem)
+        size = sizes.choose_size(request.capacity_range, minimum)
         validation.refuse_other_cluster(request.parameters, await self._backend.cluster_id())
         labels = {parameters.PURGE_LABEL: class_parameters.on_delete, **claim_labels(request.parameters)}
         labels.update(class_parameters.labels)
@@ -334,7 +335,8 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         return reply
 
     async def GetCapacity(self, request: csi.GetCapacityRequest, context: Any) -> csi.GetCapacityResponse:
-        pool = parameters.parse(request.parameters).pool or DEFAULT_POOL
+        class_parameters = parameters.parse(request.parameters)
+        pool = class_parameters.pool or DEFAULT_POOL
         node = request.accessible_topology.segments.get(topology.node_key(self._backend.driver), "")
         pools = await self._backend.pools(_CAPACITY_MAX_AGE_SECONDS if node else 0.0)
         usable = placement.usable_pools(pools, pool, node)
@@ -347,10 +349,11 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         # deleted one takes over its space.
         if request.accessible_topology.segments and pool in pools:
             largest = _UNLIMITED_BYTES
+        minimum = capabilities.minimum_size(request.volume_capabilities, class_parameters.filesystem)
         return csi.GetCapacityResponse(
             available_capacity=sum(each.left for each in usable),
             maximum_volume_size=Int64Value(value=largest),
-            minimum_volume_size=Int64Value(value=sizes.MINIMUM),
+            minimum_volume_size=Int64Value(value=minimum),
         )
 
     async def ControllerGetCapabilities(

@@ -15,12 +15,13 @@ import tempfile
 from collections.abc import Callable, Sequence
 
 from curve_csi.block import blank_check, mkfs
-from curve_csi.block.capabilities import FILESYSTEMS
+from curve_csi.block.capabilities import FILESYSTEMS, SMALLEST_FILESYSTEMS
 from curve_csi.block.parameters import split_mkfs_options
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
 from curve_csi.server.status_codes import OfflineResizeRequired
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Internal
+from curve_storage.units import format_quantity, format_size
 
 PROBE_TIMEOUT = 30.0
 # Checking and resizing take time in proportion to the volume's size. A tool is therefore killed only after this many
@@ -138,6 +139,7 @@ async def prepare(
                 where=device,
                 todo="Mount it read-write in one pod first",
             )
+        _check_size(device, kind)
         report_step("creating the file system")
         await blank_check.write_marker(device)
         await run(mkfs.command(kind, words), device, deadline=IDLE_TIMEOUT, idle_only=True)
@@ -159,6 +161,17 @@ async def prepare(
         if await _replay_fast_commits(device):
             await _check(device)
     return found
+
+
+def _check_size(device: str, kind: str) -> None:
+    """Raise FailedPrecondition if a device is too small to be formatted, as that of a static volume can be."""
+    size, minimum = blank_check.size_of(device), SMALLEST_FILESYSTEMS[kind]
+    if size < minimum:
+        raise FailedPrecondition(
+            f"cannot format the volume: it has {format_size(size)}, and {kind} needs {format_size(minimum)}",
+            where=device,
+            todo=f"Expand the volume to {format_quantity(minimum)} or more",
+        )
 
 
 async def _replay_fast_commits(device: str) -> bool:
@@ -254,12 +267,7 @@ async def grow_unmounted(device: str) -> None:
     If this is interrupted, the next `prepare` repairs the file system.
     """
     listed = await run(["dumpe2fs", "-h"], device, deadline=PROBE_TIMEOUT)
-    blocks = re.search(r"^Block count:\s+(\d+)$", listed.out, re.MULTILINE)
-    size = re.search(r"^Block size:\s+(\d+)$", listed.out, re.MULTILINE)
-    if blocks is None or size is None:
-        return
-    # There is nothing to do unless the device has room for at least one more block.
-    if blank_check.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
+    if not _can_grow(listed.out, blank_check.size_of(device)):
         return
     # resize2fs requires a full check immediately before an offline resize.
     await run(["e2fsck", "-f", "-p"], device, deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1))
@@ -271,3 +279,22 @@ async def grow_unmounted(device: str) -> None:
         await _check(device)
         raise
     await _set_last_mounted(device, "")
+
+
+def _can_grow(superblock: str, device_size: int) -> bool:
+    """Return whether ext4 can use more of its device, given the output of `dumpe2fs -h`.
+
+    A few MiB at the end may be too little for another block group. They must not cause a full check at every mount.
+    """
+    fields = {name: int(value) for name, value in re.findall(r"^([\w ]+):\s+(\d+)$", superblock, re.MULTILINE)}
+    if "Block count" not in fields or "Block size" not in fields:
+        return False
+    blocks = fields["Block count"]
+    unused = device_size // fields["Block size"] - blocks
+    groups, in_last_group = divmod(blocks - fields["First block"], fields["Blocks per group"])
+    if in_last_group:
+        return unused > 0
+    # At most, a new group needs its inode table, two bitmaps, a copy of the superblock and of the groups' descriptors
+    # of 64 bytes each, and the 50 blocks of data on which resize2fs insists.
+    descriptors = (groups + 1) * 64 // fields["Block size"] + 1 + fields.get("Reserved GDT blocks", 0)
+    return unused >= fields["Inode blocks per group"] + 3 + descriptors + 50

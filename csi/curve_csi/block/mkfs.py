@@ -64,10 +64,13 @@ def _ext4_command(words: Sequence[str]) -> list[str]:
             takes_value = f"{option[1]}:" in _EXT4_OPTIONS
             others += [option, value] if takes_value else [option]
     # `nodiscard` comes after the user's options, because a discard would erase the marker by which an interrupted mkfs
-    # is recognized. `-m 0` reserves no blocks for root, and `orphan_file` is the feature that Linux 5.14 lacks.
+    # is recognized. `-m 0` reserves no blocks for root, and `orphan_file` is the feature that Linux 5.14 lacks. Without
+    # -b, a small volume with sectors of 512 bytes would get blocks of 1 KiB, and keep them however much it grows.
     return [
         "mkfs.ext4",
         "-q",
+        "-b",
+        "4096",
         "-m",
         "0",
         "-O",

@@ -46,7 +46,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         capabilities.check(request.volume_capabilities)
         class_parameters = parameters.parse(request.parameters)
         parameters.refuse_mutable(request.mutable_parameters)
-        size = capacity.choose_size(request.capacity_range, "MiB")
+        size = capacity.choose_size(request.capacity_range)
         cluster = await self._backend.cluster_id()
         validation.refuse_other_cluster(request.parameters, cluster)
         volume = volume_id.create(cluster, class_parameters.filesystem, request.name)
@@ -88,7 +88,7 @@ class ControllerService(SnapshotCalls, csi_pb2_grpc.ControllerServicer):
         if not request.HasField("capacity_range"):
             raise InvalidArgument("no capacity range given", where="capacity_range", todo="Specify the requested size")
         with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
-            size = await self._backend.grow(request.volume_id, capacity.choose_size(request.capacity_range, "MiB"))
+            size = await self._backend.grow(request.volume_id, capacity.choose_size(request.capacity_range))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=size, node_expansion_required=False)
 
     async def ControllerModifyVolume(

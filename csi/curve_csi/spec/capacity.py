@@ -6,16 +6,13 @@ from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import InvalidArgument, OutOfRange
 from curve_storage.units import GiB, MiB, format_size
 
-MINIMUM = GiB
-"""The minimum size of a block volume in bytes."""
 DEFAULT = 10 * GiB
 """The size in bytes of a volume whose request has no required size."""
 _MAX_SIZE = 2**63 - 1
-_UNITS = {"GiB": GiB, "MiB": MiB}
 
 
-def choose_size(capacity_range: csi.CapacityRange, unit: str = "GiB") -> int:
-    """Return a size in bytes within the range that is a positive multiple of `unit` ("GiB" or "MiB").
+def choose_size(capacity_range: csi.CapacityRange, minimum: int = MiB) -> int:
+    """Return a size in bytes within the range that is a whole number of MiB, and at least `minimum`.
 
     Raises:
         InvalidArgument: The range has a negative bound.
@@ -23,7 +20,6 @@ def choose_size(capacity_range: csi.CapacityRange, unit: str = "GiB") -> int:
     """
     required = capacity_range.required_bytes
     limit = capacity_range.limit_bytes
-    step = _UNITS[unit]
     if required < 0 or limit < 0:
         raise InvalidArgument("the capacity range is negative", where="capacity_range", todo="Pass sizes of 0 or more")
     limit = limit or _MAX_SIZE
@@ -33,15 +29,15 @@ def choose_size(capacity_range: csi.CapacityRange, unit: str = "GiB") -> int:
             where="capacity_range",
             todo="Raise the limit",
         )
-    # Round up to a whole unit, or use the default if no size is required. If that exceeds the limit, round the limit
+    # Round up to a whole MiB, or use the default if no size is required. If that exceeds the limit, round the limit
     # down instead.
-    size = -(-required // step) * step or DEFAULT
+    size = max(-(-required // MiB) * MiB or DEFAULT, minimum)
     if size > limit:
-        size = limit // step * step
-        if size < max(required, step):
+        size = limit // MiB * MiB
+        if size < max(required, minimum):
             raise OutOfRange(
-                f"there is no whole {unit} between {format_size(required)} and {format_size(limit)}",
+                f"no volume can have a size between {format_size(required)} and {format_size(limit)}",
                 where="capacity_range",
-                todo=f"Volumes are whole {unit}, at least 1 {unit}: raise the limit",
+                todo=f"Raise the limit: this volume needs a whole number of MiB, and at least {format_size(minimum)}",
             )
     return size

@@ -101,10 +101,10 @@ class MdsConfig(ConfigModel):
     trash_retention: float = Field(default=86400.0, ge=0)
     # The maximum total size of a pool's volumes, as a multiple of its usable space.
     over_provisioning: float = Field(default=1.0, ge=1.0)
-    min_volume_size: Size = Field(default=GiB, gt=0)
+    min_volume_size: Size = Field(default=MiB, gt=0)
     max_volume_size: Size = Field(default=64 * 1024 * GiB, gt=0, le=MAX_SEGMENTS * SEGMENT_SIZE)
     # Backups divide a volume into whole pieces of 256 KiB.
-    volume_granularity: Size = Field(default=GiB, ge=MiB)
+    volume_granularity: Size = Field(default=MiB, ge=MiB)
     copysets_per_chunkserver: int = Field(
         default=24,
         ge=1,

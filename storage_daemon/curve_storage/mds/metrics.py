@@ -30,6 +30,7 @@ from curve_storage.mds.view.reports import OnlineState
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry import claims, metrics, scraped
 from curve_storage.telemetry.scraped import Sample, ScrapeCollector
+from curve_storage.units import in_whole_chunks
 
 _SNAPSHOT_EVENTS = frozenset(
     {
@@ -287,7 +288,8 @@ def _sample_volumes(term: LeaderTerm, healthy_replicas: dict[CopysetKey, int]) -
             # Only a clone or a volume that has had a snapshot has a snapshot number.
             if entry.sn:
                 yield _VOLUME_HELD.sample(usage.held, *labels)
-                yield _VOLUME_HELD_LIMIT.sample(snapshot_space.limit_of(entry.size, entry.labels), *labels)
+                limit = snapshot_space.limit_of(in_whole_chunks(entry.size), entry.labels)
+                yield _VOLUME_HELD_LIMIT.sample(limit, *labels)
         if entry.pending_restore is not None:
             yield _VOLUME_RESTORED.sample(term.instant_restores.get_progress(entry.id).percent / 100, *labels)
         yield _VOLUME_SNAPSHOTS.sample(tables.count_snapshots(entry.id), *labels)

@@ -114,7 +114,8 @@ async def test_unreadable_volume_is_not_formatted(tmp_path: Path, kind: str, ref
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
 async def test_staging_reformats_volume_after_io_error_during_mkfs(tmp_path: Path, kind: str) -> None:
     async with attached(tmp_path) as (device, path):
-        device.room = 10
+        # The error must come in the middle of mkfs, and mkfs.ext4 needs fewer writes.
+        device.room = 7 if kind == "ext4" else 10
         with pytest.raises(CurveError, match="Input/output error"):
             await filesystem.prepare(path, kind, "", read_only=False)
         device.room = None
@@ -153,7 +154,7 @@ async def test_staging_yields_consistent_file_system_after_power_loss_during_mkf
             check = ["e2fsck", "-f", "-n"] if kind == "ext4" else ["xfs_repair", "-n", "-f"]
             checked = subprocess.run([*check, state], capture_output=True, text=True)
             assert checked.returncode == 0, f"damaged file system after {number} writes: {checked.stdout[-500:]}"
-            place = await blank_check.read(str(state), blank_check.marker_offset(SIZE), blank_check.MARK_SIZE)
+            place = await blank_check.read(str(state), blank_check.marker_offsets(SIZE)[-1], blank_check.MARK_SIZE)
             assert place == bytes(len(place)), f"the mark is still there after {number} writes"
         if number < len(writes):
             with disk.open("r+b") as file:

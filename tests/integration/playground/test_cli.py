@@ -33,8 +33,8 @@ def sh(*argv: str, timeout: float = 120) -> str:
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        (["volume", "create", "/bad", "--size", "100Mi"], 2, "1 GiB"),
-        (["volume", "create", "/bad", "--size", "1500Mi"], 2, "GiB"),
+        (["volume", "create", "/bad", "--size", "100Ki"], 2, "1 MiB"),
+        (["volume", "create", "/bad", "--size", "1500M"], 2, "1431Mi"),
         (["volume", "create", "/none/bad", "--size", "1Gi"], 3, "/none"),
         (["volume", "create", "/bad", "--size", "10Ti"], 7, "10 TiB"),
         (["volume", "show", "/unknown"], 3, "/unknown"),

@@ -247,7 +247,7 @@ async def test_controller_expands_volume_and_reports_capacity_and_health(world: 
         volume_id=volume.volume_id, capacity_range=csi.CapacityRange(required_bytes=2 * GiB + 1)
     )
     reply = await world.controller.ControllerExpandVolume(request)
-    assert (reply.capacity_bytes, reply.node_expansion_required) == (3 * GiB, True)
+    assert (reply.capacity_bytes, reply.node_expansion_required) == (2 * GiB + MiB, True)
     capacity = await world.controller.GetCapacity(csi.GetCapacityRequest())
     assert capacity.available_capacity == 70
     world.mds.health = "unavailable"

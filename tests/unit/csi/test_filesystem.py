@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import re
 import shlex
 import subprocess
 from collections.abc import Callable, Sequence
@@ -14,6 +15,7 @@ import pytest
 from crc32c import crc32c
 
 from curve_csi.block import blank_check, filesystem, mkfs
+from curve_csi.block.capabilities import SMALLEST_FILESYSTEMS
 from curve_csi.host.commands import run
 from curve_storage.errors import (
     AlreadyExists,
@@ -153,6 +155,44 @@ async def test_format_marker_survives_mkfs_and_volume_growth(device: Path, kind:
     await interrupted(device, kind)
     os.truncate(device, (size + 1) * GiB)
     assert await unfinished(device, kind, written=False)
+
+
+@pytest.mark.parametrize(
+    ("kind", "mebibytes"),
+    [*(("ext4", size) for size in (8, 9, 31, 47, 127, 129, 511, 1023, 1500)), ("xfs", 300), ("xfs", 1023)],
+)
+async def test_interrupted_mkfs_of_small_volume_is_redone_after_growth(device: Path, kind: str, mebibytes: int) -> None:
+    for size in (mebibytes, mebibytes + 1, 5 * mebibytes):
+        os.truncate(device, size * MiB)
+        assert await filesystem.probe(str(device), kind, written=False) == ""
+        await interrupted(device, kind)
+    await prepare(device, kind, written=False)
+    assert sound(device, kind)
+    assert not await blank_check.read_marker(str(device))
+
+
+@pytest.mark.parametrize(("kind", "size"), SMALLEST_FILESYSTEMS.items())
+async def test_smallest_volume_gets_a_journal_and_a_smaller_one_is_refused(device: Path, kind: str, size: int) -> None:
+    os.truncate(device, size - MiB)
+    with pytest.raises(FailedPrecondition, match=f"Expand the volume to {size // MiB}Mi"):
+        await prepare(device, kind)
+    os.truncate(device, size)
+    await prepare(device, kind)
+    assert sound(device, kind)
+    if kind == "ext4":
+        superblock = (await run(["dumpe2fs", "-h", str(device)], deadline=30)).out
+        assert "has_journal" in superblock and re.search(r"Block size:\s+4096", superblock)
+
+
+@pytest.mark.parametrize(("mebibytes", "is_grown"), [(513, False), (530, True)])
+async def test_ext4_is_checked_for_growth_only_if_it_can_grow(device: Path, mebibytes: int, is_grown: bool) -> None:
+    os.truncate(device, 512 * MiB)
+    await prepare(device, written=False)
+    os.truncate(device, mebibytes * MiB)
+    for expected in (is_grown, False):
+        os.utime(device, (0, 0))
+        await filesystem.grow_unmounted(str(device))
+        assert bool(device.stat().st_mtime) == expected
 
 
 async def test_mkfs_write_ranges_are_found_for_volumes_over_16_tib() -> None:

@@ -107,9 +107,9 @@ def test_unsupported_request_error_names_the_cause(word: str, how: dict[str, obj
 
 
 def test_filesystem_volume_size_is_rounded_up_to_whole_mebibytes() -> None:
-    assert capacity.choose_size(csi.CapacityRange(required_bytes=MiB + 1), "MiB") == 2 * MiB
+    assert capacity.choose_size(csi.CapacityRange(required_bytes=MiB + 1)) == 2 * MiB
     with pytest.raises(OutOfRange):
-        capacity.choose_size(csi.CapacityRange(required_bytes=2**63 - 1), "MiB")
+        capacity.choose_size(csi.CapacityRange(required_bytes=2**63 - 1))
 
 
 def test_fsgroup_change_skips_symlinks_and_correct_directories(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from curve_storage.errors import Aborted, Internal, InvalidArgument, OutOfRange
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.system import mountinfo
-from curve_storage.units import GiB
+from curve_storage.units import GiB, MiB
 
 Mode = csi.VolumeCapability.AccessMode
 
@@ -32,15 +32,16 @@ def capability(mode: int, kind: str = "mount", fs: str = "") -> csi.VolumeCapabi
 @given(
     required=st.integers(min_value=0, max_value=100 * GiB),
     limit=st.integers(min_value=0, max_value=100 * GiB),
+    minimum=st.sampled_from([MiB, 300 * MiB]),
 )
-def test_chosen_size_is_whole_gibibytes_within_requested_range(required: int, limit: int) -> None:
+def test_chosen_size_is_whole_mebibytes_within_requested_range(required: int, limit: int, minimum: int) -> None:
+    smallest = max(minimum, -(-required // MiB) * MiB)
     try:
-        size = capacity.choose_size(csi.CapacityRange(required_bytes=required, limit_bytes=limit))
+        size = capacity.choose_size(csi.CapacityRange(required_bytes=required, limit_bytes=limit), minimum)
     except OutOfRange:
-        smallest = max(GiB, -(-required // GiB) * GiB)
         assert limit and smallest > limit
         return
-    assert size % GiB == 0 and size >= max(GiB, required)
+    assert size % MiB == 0 and (size == smallest if required else size >= minimum)
     assert not limit or size <= limit
 
 

@@ -103,7 +103,7 @@ async def test_deleting_a_source_copies_nothing_and_leaves_no_recurring_work(
     assert not tables.changed_layered and not any(each.flattening for each in tables.entries.values())
     await term.namespace.delete("/vm", 0, force=True)
     assert [await term.garbage_collector.run_once() for _ in range(2)] == [1, 1]
-    assert not (tables.entries or tables.snapshots or tables.changed_layered or +tables.deleted_chunks_on)
+    assert not (tables.entries or tables.snapshots or tables.changed_layered or +tables.unwritable_chunks_on)
 
 
 async def test_200_cycles_of_snapshot_clone_and_delete_fit_next_to_a_third_of_the_pool(cluster: MiniCluster) -> None:

@@ -43,7 +43,7 @@ async def test_concurrent_creates_of_same_path_create_one_volume(pooled: Cluster
 
 @pytest.mark.parametrize(
     ("size", "words"),
-    [(GiB // 2, "below the minimum"), (GiB + 4096, "not a multiple"), (1 << 60, "above the maximum")],
+    [(4096, "below the minimum"), (GiB + 4096, "not a multiple"), (1 << 60, "above the maximum")],
 )
 async def test_invalid_volume_sizes_are_rejected(pooled: Cluster, size: int, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words) as caught:

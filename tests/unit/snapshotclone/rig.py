@@ -41,6 +41,7 @@ class Volume:
 
     def __init__(self, number: int = 1) -> None:
         self.number = number
+        self.size = TiB
         self.bad_blocks: set[int] = set()
         self.blocks: dict[int, bytes] = {}
         self.stamps: dict[int, bytes] = {}
@@ -154,7 +155,12 @@ class Service:
         self._made += 1
         backup_id = format.make_id(os.urandom(8), self.cluster_id, volume.number, 0)
         header = BackupHeader(
-            id=backup_id, name="backup", cluster_id=self.cluster_id, size=TiB, sn=self._made, created_ms=self._made
+            id=backup_id,
+            name="backup",
+            cluster_id=self.cluster_id,
+            size=volume.size,
+            sn=self._made,
+            created_ms=self._made,
         )
         self.table.tasks[backup_id] = Task(id=backup_id, kind="backup", source=header, step="upload", **fields)
         return self.resume(volume, backup_id)

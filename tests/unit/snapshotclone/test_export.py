@@ -134,6 +134,14 @@ async def test_image_of_an_incremental_backup_has_the_data_and_is_sparse_and_pri
     assert (info.st_size, stat.S_IMODE(info.st_mode)) == (TiB, 0o600) and info.st_blocks * 512 < 6 * PIECE_BYTES
 
 
+async def test_image_of_a_volume_that_ends_within_a_chunk_has_its_size(laptop: Laptop) -> None:
+    volume = filled(0)
+    volume.size = 21 * MiB
+    volume.write(volume.size - 4 * KiB, os.urandom(4 * KiB))
+    assert await laptop.export((await laptop.service.back_up(volume)).id)
+    assert laptop.has_pieces(volume.pieces()) and laptop.file.stat().st_size == volume.size
+
+
 @pytest.mark.medium
 async def test_downloads_overlap_but_stay_close_to_what_is_written(laptop: Laptop) -> None:
     pages = 100

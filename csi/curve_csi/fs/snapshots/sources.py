@@ -83,7 +83,7 @@ class DirectorySources:
             sources.check_fits(sources.id_of(content), source.size, sizes.limit_bytes)
             required = max(sizes.required_bytes, source.size)
             wanted = csi.CapacityRange(required_bytes=required, limit_bytes=sizes.limit_bytes)
-            size = capacity.choose_size(wanted, "MiB")
+            size = capacity.choose_size(wanted)
             self._jobs.start(key, partial(self._fill, source, volume, class_parameters, size))
         if key in self._jobs:
             await self._jobs.wait(key)

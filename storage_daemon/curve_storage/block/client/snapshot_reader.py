@@ -363,7 +363,9 @@ class SnapshotReader:
                 # A chunk's version is the snapshot number at its last change, and can be 0. Raising it to `born` keeps
                 # it from having the version of the chunk at its index before the segment was allocated or replaced.
                 version = max(self._segments[segment].born, each.version)
-                changed = int.from_bytes(each.changed, "little")
+                # A chunkserver does not know where the volume ends, and may report the whole chunk as changed.
+                blocks = min(max(0, self.snapshot.size - index * CHUNK_SIZE), CHUNK_SIZE) // BLOCK_SIZE
+                changed = int.from_bytes(each.changed, "little") & ((1 << blocks) - 1)
                 discarded = changed & ~int.from_bytes(each.allocated, "little")
                 changes.append(ChunkChange(index, version, changed, chunk, each.stamp, discarded, each.tags))
         return changes

@@ -72,7 +72,7 @@ async def _copy(
 def clone(
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="A snapshot (/db@monday) or a volume (/db).")],
     path: PathArgument,
-    size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB. Default: that of the source.")] = "",
+    size: Annotated[str, typer.Option("--size", "-s", help="Size in whole MiB. Default: that of the source.")] = "",
     pool: Annotated[str, typer.Option(help="Make a full copy in this pool instead.")] = "",
     encrypted: EncryptedOption = None,
     owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",

@@ -169,7 +169,7 @@ def _parse_disk_size(text: str) -> int:
     wanted = parse_size(text)
     if wanted < MIN_USEFUL_DISK_SIZE:
         raise InvalidArgument(
-            f"a disk of {format_size(wanted)} is too small for the smallest volume, which has 1 GiB",
+            f"a disk of {format_size(wanted)} is too small for a volume of 1 GiB",
             todo=f"Use at least --disk-size {MIN_USEFUL_DISK_SIZE // MiB}Mi",
         )
     return wanted

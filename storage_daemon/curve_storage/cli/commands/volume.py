@@ -162,7 +162,7 @@ def _throttle(iops: int, rate: str) -> mds_pb2.Throttle:
 @app.command()
 def create(
     path: PathArgument,
-    size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB, such as 10Gi.")],
+    size: Annotated[str, typer.Option("--size", "-s", help="Size in whole MiB, such as 10Gi.")],
     owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
     pool: Annotated[str, typer.Option(help="Pool that provides the space. Default: the default pool.")] = "",
     label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,

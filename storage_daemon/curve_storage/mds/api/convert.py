@@ -43,7 +43,7 @@ from curve_storage.mds.volumes.node_liveness import NodeHoldings
 from curve_storage.model import snapshot_space
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
-from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
+from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, in_whole_chunks
 
 
 def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
@@ -63,7 +63,7 @@ def volume(term: LeaderTerm, entry: EntryRecord, path: str = "") -> pb.Volume:
         segment_size=0 if entry.directory else SEGMENT_SIZE,
         chunk_size=0 if entry.directory else CHUNK_SIZE,
         pool=entry.pool,
-        allocated=context.tables.allocated(entry.id),
+        allocated=min(context.tables.allocated(entry.id), entry.size),
         space=_volume_space(term, entry),
         labels=entry.labels,
         properties=entry.properties.to_parameters(),
@@ -118,7 +118,7 @@ def _volume_space(term: LeaderTerm, entry: EntryRecord) -> pb.VolumeSpace | None
     return pb.VolumeSpace(
         allocated=usage.allocated if usage else 0,
         held=account.held,
-        held_limit=snapshot_space.limit_of(entry.size, entry.labels),
+        held_limit=snapshot_space.limit_of(in_whole_chunks(entry.size), entry.labels),
         charged=account.charged,
         measured=True,
     )
@@ -258,7 +258,9 @@ def _pool(term: LeaderTerm, record: PoolRecord, unhealthy: int) -> pb.Pool:
     if record.kind == BLOCK and term.pools.is_open(record):
         config = context.config
         left = term.space.unprovisioned_bytes(record.name)
-        largest = min(left, config.max_volume_size) // config.volume_granularity * config.volume_granularity
+        # A volume is charged for whole chunks.
+        largest = min(left - left % CHUNK_SIZE, config.max_volume_size)
+        largest = largest // config.volume_granularity * config.volume_granularity
         described.left = left
         described.largest_volume = largest if largest >= config.min_volume_size else 0
         described.offline = max(0, term.space.installed_capacity(record.name) - described.capacity)

@@ -36,7 +36,7 @@ from curve_storage.mds.view.open_pools import OpenPools
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.namespace import Namespace, check_pool_suits
-from curve_storage.units import format_quantity, format_size
+from curve_storage.units import format_quantity, format_size, in_whole_chunks
 from curve_storage.untrusted import shell_word
 
 
@@ -140,8 +140,9 @@ class Clones:
         names = paths.split_new(target.path)
         # The data of a deleted source already counts against the pool. The clone takes over these `inherited` bytes,
         # so the pool needs no new space for them.
-        inherited = self._space.ledger.inheritance(volume, source_size)
-        with self._space.reserve_space(source.pool, size, tenant_of(target.owner, target.labels), inherited=inherited):
+        inherited = self._space.ledger.inheritance(volume, in_whole_chunks(source_size))
+        tenant = tenant_of(target.owner, target.labels)
+        with self._space.reserve_space(source.pool, in_whole_chunks(size), tenant, inherited=inherited):
             self._admit(source, sn, target.path)
             parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
             entry_id = await context.state.reserve("entry")

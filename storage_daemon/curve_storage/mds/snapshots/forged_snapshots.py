@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord
 from curve_storage.model import snapshot_space
+from curve_storage.units import in_whole_chunks
 from curve_storage.wire.snapshots import VolumeUsage
 
 
@@ -45,4 +46,5 @@ def _max_allowed_snapshot_bytes(entry: EntryRecord) -> int:
     For a volume of 10 GiB whose snapshots are limited to 5 GiB, that is 25 GiB. A backup may exceed the limit by the
     volume's size, and so take a snapshot at 15 GiB. Overwriting the whole volume then adds 10 GiB.
     """
-    return snapshot_space.limit_of(entry.size, entry.labels) + 2 * entry.size
+    size = in_whole_chunks(entry.size)
+    return snapshot_space.limit_of(size, entry.labels) + 2 * size

@@ -21,7 +21,7 @@ from curve_storage.mds.view.charges import Need
 from curve_storage.mds.view.ledger import tenant_of
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import CLAIM_LABEL
-from curve_storage.units import format_size
+from curve_storage.units import format_size, in_whole_chunks
 from curve_storage.wire.snapshots import VolumeUsage
 
 
@@ -46,7 +46,8 @@ class SnapshotLimits:
             await self._meter.measure(entry.id)
         ledger = self._space.ledger
         own = (ledger.usage(entry.id) or VolumeUsage()).held
-        limit = snapshot_space.limit_of(entry.size, entry.labels)
+        size = in_whole_chunks(entry.size)
+        limit = snapshot_space.limit_of(size, entry.labels)
         # A clone also answers for the deleted sources that are kept only for clones. Otherwise, cloning a volume and
         # deleting the original again and again could keep any amount of data.
         held = own + ledger.retained_by_sources(entry.id)
@@ -57,7 +58,7 @@ class SnapshotLimits:
             await self._start_flattening(entry.id)
         claim = entry.labels.get(CLAIM_LABEL)
         name = f"PVC {claim}" if claim else f"volume {self._tables.path(entry)}"
-        snapshot_space.check_limit(name, held, entry.size, entry.labels)
+        snapshot_space.check_limit(name, held, size, entry.labels)
         self._check_deleted_volumes(entry, name)
         self._check_pool(entry, name, own)
 

@@ -37,11 +37,12 @@ from curve_storage.mds.state.records import (
     SegmentRecord,
     SessionRecord,
     SnapshotRecord,
+    unpack_ids,
 )
 from curve_storage.mds.state.segment_table import CopysetKey as CopysetKey
 from curve_storage.mds.state.segment_table import VolumeSegments, count_chunks
 from curve_storage.model.feature_level import OLDEST
-from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
+from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, in_whole_chunks
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -84,12 +85,15 @@ class Tables:
     freed: dict[tuple[int, int], FreedSegmentRecord] = field(default_factory=dict)
     # The number of present and held segments in each pool.
     pool_segments: Tally[int] = field(default_factory=Tally)
+    # The number of chunks in those segments that lie beyond the end of their volume.
+    chunks_beyond_end: Tally[int] = field(default_factory=Tally)
     # The number of allocated chunks in each copyset, and on each chunkserver.
     chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
     chunks_on: Tally[int] = field(default_factory=Tally)
-    # The parts of `chunks_in` and `chunks_on` that belong to deleted volumes, and so will not be written.
-    deleted_chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
-    deleted_chunks_on: Tally[int] = field(default_factory=Tally)
+    # The parts of `chunks_in` and `chunks_on` that will not be written: those of deleted volumes, and those that lie
+    # beyond a volume's end in its last segment.
+    unwritable_chunks_in: Tally[CopysetKey] = field(default_factory=Tally)
+    unwritable_chunks_on: Tally[int] = field(default_factory=Tally)
 
     # ---- Snapshots and clones
 
@@ -274,8 +278,9 @@ class Tables:
     def _index_entry(self, record: EntryRecord, *, was_deleted: bool) -> None:
         if _is_deleted(record) != was_deleted and record.id in self.segments:
             # The volume has entered or left the trash.
-            self._count_deleted(self.segments[record.id].count_chunks().items(), -1 if was_deleted else 1)
+            self._count_unwritable(self.segments[record.id].count_chunks().items(), -1 if was_deleted else 1)
         self.entries[record.id] = record
+        self._count_beyond_end(record, self._last_segment(record), 1)
         self.children.setdefault(record.parent, {})[record.name] = record.id
         if not record.directory and record.parent != TRASH_ID:
             self.live_bytes[record.pool] += record.size
@@ -306,7 +311,7 @@ class Tables:
         self._note_change(record)
         # Without its entry, a volume no longer counts as deleted, so nor do any segments that it still has.
         if isinstance(record, EntryRecord) and _is_deleted(record):
-            self._count_deleted(self.segments_of(record.id).count_chunks().items(), -1)
+            self._count_unwritable(self.segments_of(record.id).count_chunks().items(), -1)
         self._unindex(record)
         if isinstance(record, EntryRecord):
             # `_note_change` has queued the entry, but a removed one has no facts left to record.
@@ -316,6 +321,7 @@ class Tables:
         match record:
             case EntryRecord():
                 del self.entries[record.id]
+                self._count_beyond_end(record, self._last_segment(record), -1)
                 siblings = self.children[record.parent]
                 del siblings[record.name]
                 if not siblings:
@@ -437,7 +443,7 @@ class Tables:
             if member not in after:
                 self.copysets_of[member].discard(key)
                 self.chunks_on[member] -= chunks
-                self.deleted_chunks_on[member] -= self.deleted_chunks_in[key]
+                self.unwritable_chunks_on[member] -= self.unwritable_chunks_in[key]
                 pool[member] -= 1
                 if not pool[member]:
                     del pool[member]
@@ -446,7 +452,7 @@ class Tables:
             if member not in before:
                 self.copysets_of.setdefault(member, set()).add(key)
                 self.chunks_on[member] += chunks
-                self.deleted_chunks_on[member] += self.deleted_chunks_in[key]
+                self.unwritable_chunks_on[member] += self.unwritable_chunks_in[key]
                 pool[member] += 1
                 self.versions[member] += 1
 
@@ -461,15 +467,33 @@ class Tables:
             record = self.copysets.get(key)
             for member in record.members if record is not None else ():
                 self.chunks_on[member] += change
-        if _is_deleted(self.entries.get(segment.volume)):
-            self._count_deleted(count_chunks(segment.pool, segment.copysets), delta)
+        entry = self.entries.get(segment.volume)
+        if _is_deleted(entry):
+            self._count_unwritable(count_chunks(segment.pool, segment.copysets), delta)
+        if entry is not None and segment.index == entry.size // SEGMENT_SIZE:
+            self._count_beyond_end(entry, segment, delta)
 
-    def _count_deleted(self, chunks: Iterable[tuple[CopysetKey, int]], delta: int) -> None:
+    def _last_segment(self, entry: EntryRecord) -> SegmentRecord | None:
+        """Return the segment within which a volume ends, if it is allocated."""
+        segments = self.segments.get(entry.id)
+        return None if segments is None else segments.get(entry.size // SEGMENT_SIZE)
+
+    def _count_beyond_end(self, entry: EntryRecord, last: SegmentRecord | None, delta: int) -> None:
+        """Count the chunks of a volume's last segment that lie beyond its end."""
+        if last is None:
+            return
+        within = in_whole_chunks(entry.size % SEGMENT_SIZE) // CHUNK_SIZE
+        self.chunks_beyond_end[last.pool] += delta * (CHUNKS_PER_SEGMENT - within)
+        # All chunks of a deleted volume count as unwritable already.
+        if not _is_deleted(entry):
+            self._count_unwritable((((last.pool, each), 1) for each in unpack_ids(last.copysets)[within:]), delta)
+
+    def _count_unwritable(self, chunks: Iterable[tuple[CopysetKey, int]], delta: int) -> None:
         for key, count in chunks:
-            self.deleted_chunks_in[key] += delta * count
+            self.unwritable_chunks_in[key] += delta * count
             record = self.copysets.get(key)
             for member in record.members if record is not None else ():
-                self.deleted_chunks_on[member] += delta * count
+                self.unwritable_chunks_on[member] += delta * count
 
     def _check_members(self, key: CopysetKey, pool: PoolRecord) -> None:
         """Update whether a copyset is listed as having the wrong number of members, or too few zones."""
@@ -512,12 +536,12 @@ class Tables:
         return pool if pool is not None and pool.name == name else None
 
     def allocated_in(self, pool: int) -> int:
-        """Return the bytes of all segments in a pool, without replication."""
-        return self.pool_segments[pool] * SEGMENT_SIZE
+        """Return the bytes of all segments in a pool up to the ends of their volumes, without replication."""
+        return self.pool_segments[pool] * SEGMENT_SIZE - self.chunks_beyond_end[pool] * CHUNK_SIZE
 
     def allocated_on(self, chunkserver: int) -> int:
-        """Return the bytes of the chunks that volumes outside the trash have on a chunkserver, written or not."""
-        return (self.chunks_on[chunkserver] - self.deleted_chunks_on[chunkserver]) * CHUNK_SIZE
+        """Return the bytes of the chunks on a chunkserver that volumes outside the trash have written or may write."""
+        return (self.chunks_on[chunkserver] - self.unwritable_chunks_on[chunkserver]) * CHUNK_SIZE
 
     def trashed(self) -> list[EntryRecord]:
         return [self.entries[i] for i in self.children.get(TRASH_ID, {}).values()]

@@ -4,7 +4,7 @@ A deleted volume stays in the *trash* until it is *purged*. Even then, its data 
 clones need it. *Reclaimable* is the part of a charge that purging the trash would free.
 
 An existing volume is charged its size, plus what it stores only for its snapshots (`usage.held`). A volume of 10 GiB
-that has overwritten 3 GiB since a snapshot is charged 13 GiB.
+that has overwritten 3 GiB since a snapshot is charged 13 GiB. Sizes count in whole chunks, as disks store them.
 
 A deleted volume is charged only what it stores, and nothing once it is purged and no longer needed.
 """

@@ -35,6 +35,7 @@ from curve_storage.mds.view.charges import Need, charge_deleted, charge_existing
 from curve_storage.mds.view.measurements import Measurements
 from curve_storage.model import snapshot_space
 from curve_storage.telemetry.claims import claim_of
+from curve_storage.units import in_whole_chunks
 from curve_storage.wire.snapshots import VolumeUsage
 
 
@@ -238,11 +239,12 @@ class SpaceLedger:
         usage = self._measurements.usage_or_estimate(entry)
         snapshot_need = self._snapshot_need(entry)
         is_deleted = entry.is_deleted
+        size = in_whole_chunks(entry.size)
         if is_deleted:
             inherited = self._inherited(entry.id)
             charge = charge_deleted(usage, snapshot_need, is_purged=self.is_purged(entry), inherited=inherited)
         else:
-            charge = charge_existing(entry.size, usage, snapshot_need, has_clones=any(self._clones_of(entry.id)))
+            charge = charge_existing(size, usage, snapshot_need, has_clones=any(self._clones_of(entry.id)))
         # Until measured, a deleted volume is charged as if all its segments were full, so `retained` is unknown.
         is_estimate = is_deleted and charge.charged > 0 and self._measurements.is_awaited(entry)
         # `held` is what the volume stores only for its snapshots, and `limit` is the most that this should be.
@@ -258,7 +260,7 @@ class SpaceLedger:
             deleted_ms=self._last_deletion_ms(entry, snapshot_need),
             sources=frozenset(source for source, _sn in entry.sources) - {entry.id},
             shared={} if is_deleted else self._measurements.shared(entry),
-            limit=0 if is_deleted else snapshot_space.limit_of(entry.size, entry.labels),
+            limit=0 if is_deleted else snapshot_space.limit_of(size, entry.labels),
             retained=0 if is_estimate else charge.retained,
             excess=charge.excess,
             is_estimate=is_estimate,

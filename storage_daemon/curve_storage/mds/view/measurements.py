@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.state.tables import Tables
+from curve_storage.units import in_whole_chunks
 from curve_storage.wire.snapshots import VolumeUsage
 
 
@@ -65,7 +66,7 @@ class Measurements:
         if self._is_current(entry):
             return self._measured[entry.id].usage
         last = self.last(entry.id) or VolumeUsage()
-        allocated = self._tables.allocated(entry.id)
+        allocated = min(self._tables.allocated(entry.id), in_whole_chunks(entry.size))
         stored = allocated + last.held
         # If the volume has snapshots, they are presumed to include everything.
         unshared = 0 if entry.id in self._tables.snapshots else stored
@@ -75,7 +76,7 @@ class Measurements:
         """Return the bytes that a volume reads from each of its sources, which are estimated until it is measured."""
         if entry.id in self._measured:
             return self._measured[entry.id].usage.shared
-        return self.estimate_shared({source for source, _ in entry.sources} - {entry.id}, entry.size)
+        return self.estimate_shared({source for source, _ in entry.sources} - {entry.id}, in_whole_chunks(entry.size))
 
     def estimate_shared(self, sources: Iterable[int], size: int) -> dict[int, int]:
         """Return the most that a clone of `size` bytes can read from each of these volumes and their own sources."""

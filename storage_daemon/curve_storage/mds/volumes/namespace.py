@@ -43,6 +43,7 @@ from curve_storage.model.holder import describe_holder
 from curve_storage.model.pool_names import DEFAULT_POOL, is_local_pool
 from curve_storage.model.volume_properties import VolumeProperties
 from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.units import in_whole_chunks
 from curve_storage.untrusted import shell_word
 
 ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
@@ -205,7 +206,7 @@ class Namespace:
             keys = self._context.master_keys
             rng = self._context.rng
             data_key = keys.create_data_key(self._context.tables, rng, DATA_KEY_BYTES, path) if encrypted else None
-            with self._space.reserve_space(pool, size, tenant_of(owner, labels or {})):
+            with self._space.reserve_space(pool, in_whole_chunks(size), tenant_of(owner, labels or {})):
                 entry = EntryRecord(
                     id=await self._context.state.reserve("entry"),
                     parent=parent.id,
@@ -492,7 +493,7 @@ class Namespace:
         """
         account = self._space.ledger.account(entry.id)
         assert account is not None
-        growth = max(0, entry.size + account.held - account.charged)
+        growth = max(0, in_whole_chunks(entry.size) + account.held - account.charged)
         inherited = self._space.ledger.inheritance_on_recovery(entry)
         # A full pool makes room by purging volumes in the trash. `recovered` exempts this one.
         return self._space.reserve_space(entry.pool, growth, account.tenant, inherited=inherited, recovered=entry.id)
@@ -563,7 +564,8 @@ class Namespace:
                 return entry
             where = self._context.tables.path(entry)
             paths.check_size(size, self._context.config, where=where)
-            with self._space.reserve_space(entry.pool, size - entry.size, tenant_of(entry.owner, entry.labels)):
+            growth = in_whole_chunks(size) - in_whole_chunks(entry.size)
+            with self._space.reserve_space(entry.pool, growth, tenant_of(entry.owner, entry.labels)):
                 changed = msgspec.structs.replace(entry, size=size)
                 await self._context.state.commit(changed)
             return changed
