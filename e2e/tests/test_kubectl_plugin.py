@@ -56,7 +56,7 @@ def test_every_command_works_on_a_running_cluster(plugin: Plugin, box: KubeClust
 def check_preflight(plugin: Plugin, node: str) -> None:
     report = plugin.data("preflight", f"--selector=kubernetes.io/hostname={node}")
     passed = {each["name"] for each in report["checks"] if each["result"] == "passed"}
-    assert {"fuse device", "loop device", "mount propagation"} <= passed
+    assert {"fuse device", "loop device", "mount propagation", "resource limits"} <= passed
     assert report["values"]["csi"]["kubeletDir"] in ("/var/lib/kubelet", "/var/lib/k0s/kubelet")
 
 

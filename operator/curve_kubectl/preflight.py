@@ -17,11 +17,12 @@ from rich.table import Table
 from rich.text import Text
 
 from curve_kube import selectors
-from curve_kube.objects.core import Node
+from curve_kube.objects.core import LimitRange, Node
 from curve_kubectl import probe, probe_pod
 from curve_kubectl.client import Kubectl
-from curve_operator import names
+from curve_operator import inventory, names
 from curve_operator.model.replacement import is_marked_compromised
+from curve_storage.diagnosis import catalog
 from curve_storage.diagnosis.report import CRITICAL, WARNING, Finding
 from curve_storage.errors import CurveError, NotFound, PermissionDenied
 from curve_storage.system.headroom import KEEP_FREE
@@ -166,6 +167,18 @@ def evaluate(survey: Survey) -> list[Check]:
             median_offset, median_error = sorted(clocks)[len(clocks) // 2]
             checks += _check_node(node, facts, median_offset, median_error)
     return checks
+
+
+def check_limit_ranges(kubectl: Kubectl) -> Check:
+    """Check that no LimitRange would limit the CPU or the memory of Curve's pods."""
+    name = "resource limits"
+    try:
+        found = inventory.find_limit_ranges(kubectl.list(LimitRange), kubectl.namespace)
+    except CurveError as error:
+        return Check("", name, "warning", f"unknown: {error.what}", "Check the namespace's LimitRanges yourself")
+    if found:
+        return Check("", name, "failed", "; ".join(map(str, found)), catalog.remedy("limit_range"))
+    return Check("", name, "passed", "no LimitRange limits CPU or memory")
 
 
 def _check_node(node: str, facts: NodeFacts, reference_offset: float, reference_error: float) -> Iterator[Check]:

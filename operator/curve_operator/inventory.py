@@ -19,7 +19,7 @@ from typing import TypeVar
 
 import msgspec
 
-from curve_kube.objects.core import Event, Namespace, Node
+from curve_kube.objects.core import Event, LimitRange, Namespace, Node
 from curve_kube.objects.custom import (
     CurveCluster,
     CurveFilesystem,
@@ -55,6 +55,7 @@ _FIELDS: dict[type[KubeObject], str] = {
     Node: "nodes",
     Namespace: "namespaces",
     Event: "events",
+    LimitRange: "limit_ranges",
     StorageClass: "classes",
     CSIDriver: "drivers",
     VolumeAttachment: "attachments",
@@ -134,6 +135,7 @@ def convert(
         conditions=_conditions(objects, namespace),
         snapshots=[each for each in snapshots if (each.namespace, each.claim) in claim_keys],
         snapshot_classes=list(snapshot_classes.values()),
+        limit_ranges=find_limit_ranges(_of_kind(objects, LimitRange), namespace),
         unknown={
             field: failures[kind.resource.kind] for kind, field in _FIELDS.items() if kind.resource.kind in failures
         },
@@ -180,6 +182,22 @@ def component_of(pod: Pod, namespace: str) -> str:
     if not own_pods.is_own(pod, namespace) or application not in APPLICATIONS:
         return ""
     return labels.get(names.LABEL_COMPONENT) or application.removeprefix("curve-")
+
+
+def find_limit_ranges(items: Iterable[LimitRange], namespace: str) -> list[kube.LimitRange]:
+    """Return the LimitRanges that limit the CPU or the memory of the pods in `namespace`."""
+    found = []
+    for item in items:
+        # A container without a limit gets the default, or else the maximum. A maximum for pods rejects it instead.
+        limits = {
+            f"{resource} {quantity}"
+            for each in item.spec.limits or ()
+            for resource, quantity in (each.max | each.default).items()
+            if resource in ("cpu", "memory")
+        }
+        if limits and item.namespace == namespace:
+            found.append(kube.LimitRange(name=item.name, limits=sorted(limits)))
+    return found
 
 
 def find_problem(pod: Pod) -> str:

@@ -145,6 +145,27 @@ class ResourceQuota(KubeObject, frozen=True):
     status: QuotaStatus = field(default_factory=QuotaStatus)
 
 
+class Limit(Record, frozen=True):
+    """What a LimitRange imposes on each Container, Pod or PersistentVolumeClaim, as quantities by resource."""
+
+    type: str = ""
+    default: dict[str, str] = {}
+    max: dict[str, str] = {}
+
+
+class LimitRangeSpec(Record, frozen=True):
+    """The spec of a LimitRange."""
+
+    limits: tuple[Limit, ...] | None = None
+
+
+class LimitRange(KubeObject, frozen=True):
+    """The default and maximum resources of a namespace's objects."""
+
+    resource: ClassVar[Resource] = Resource("v1", "LimitRange", "limitranges")
+    spec: LimitRangeSpec = field(default_factory=LimitRangeSpec)
+
+
 class EventSeries(Record, frozen=True):
     """The repetitions of an event."""
 

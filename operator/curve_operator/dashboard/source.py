@@ -12,6 +12,7 @@ import time
 import msgspec
 
 from curve_kube.client import KubeClient
+from curve_kube.objects.core import LimitRange
 from curve_kube.objects.custom import CurveCluster, CurveFilesystem, CurveReplication
 from curve_kube.objects.meta import KubeObject, ObjectMeta
 from curve_kube.objects.pods import Container, Pod, PodSpec
@@ -32,7 +33,7 @@ MAX_PAUSE_SECONDS = 60.0
 PAUSE_FACTOR = 10
 """Between two listings, the API server is left alone for this many times as long as the first one took."""
 _LISTING_WAIT_SECONDS = 2.0
-_OWN_KINDS = (CurveCluster, CurveFilesystem, CurveReplication)
+_OWN_KINDS = (CurveCluster, CurveFilesystem, CurveReplication, LimitRange)
 
 
 class StateSource:

@@ -665,6 +665,13 @@ resource_not_ready:
   summary: A Curve resource needs attention.
   remedy: Inspect it with `kubectl describe`.
   runbook: reference/conditions.md
+limit_range:
+  summary: A LimitRange limits Curve's pods.
+  headline: ["The LimitRange {} limits Curve's pods.", "The LimitRanges {} limit Curve's pods."]
+  remedy: >-
+    Remove its limits on CPU and memory, or exempt Curve's namespace from it. They slow down or stop the I/O of all PVCs.
+    Pods keep their limits until they are recreated.
+  runbook: troubleshooting/cluster.md#a-limitrange-limits-the-data-path
 pod_not_ready:
   summary: A pod of Curve is not ready.
   headline: ["Curve's pod {} is not ready.", "Curve's pods {} are not ready."]

@@ -141,6 +141,16 @@ class Node(Struct, kw_only=True):
         return not self.ready or self.renews_lease is False
 
 
+class LimitRange(Struct, kw_only=True):
+    """A LimitRange that limits the CPU or memory of Curve's pods. Each of `limits` is like "memory 512Mi"."""
+
+    name: str
+    limits: list[str] = []
+
+    def __str__(self) -> str:
+        return f"LimitRange {self.name} limits each pod or container to {' and '.join(self.limits)}"
+
+
 class Event(Struct, kw_only=True):
     """The latest occurrence of an Event about the object with this `kind`, `namespace` and `name`."""
 
@@ -256,6 +266,7 @@ class Kubernetes(Struct, kw_only=True):
     snapshots: list[VolumeSnapshot] = []
     snapshot_classes: list[SnapshotClass] = []
     databases: list[Database] = []
+    limit_ranges: list[LimitRange] = []
     unknown: dict[str, str] = {}
 
     def pods_by_claim(self) -> dict[str, list[Pod]]:

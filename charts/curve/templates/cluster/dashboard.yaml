@@ -39,6 +39,7 @@ rules:
 rules:
 - {apiGroups: [operator.curve.io], resources: [curveclusters, curvefilesystems], verbs: [get, list]}
 - {apiGroups: [operator.curve.io], resources: [curvereplications], verbs: [list]}
+- {apiGroups: [""], resources: [limitranges], verbs: [list]}
 {{- if (.Values.cluster.spec.dashboard.actions).enabled }}
 - {apiGroups: [apps], resources: [deployments], resourceNames: [curve-csi-controller], verbs: [get]}
 - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [delete, list]}

@@ -65,6 +65,8 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
             yield make_finding(
                 problem.code, f"claim/{claim.key}", problem.evidence, [claim.key], name=name, places=places
             )
+    for limit_range in objects.limit_ranges:
+        yield make_finding("limit_range", f"limitrange/{limit_range.name}", str(limit_range), name=limit_range.name)
     for snapshot in objects.snapshots:
         if snapshot.error and not snapshot.ready:
             subject = f"{snapshot.namespace}/{snapshot.name}"
