@@ -139,6 +139,7 @@ def _cluster() -> Schema:
         "name",
         "spec",
         name=NAME,
+        allowBootDisks=BOOLEAN,
         spec=_strict(structural(ClusterSpec)),
         labels=STRING_MAP,
         annotations=STRING_MAP,

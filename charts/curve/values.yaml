@@ -110,6 +110,9 @@ cluster:
   # The name of the CurveCluster. The CSI drivers serve the cluster of this name in the release's namespace. It cannot
   # change after the installation.
   name: curve
+  # EKS, GKE and AKS erase a node's disks when they replace it, so the chart refuses to keep data in directories there
+  # (see docs/how-to/choose-disks.md). Set this only if you can afford to lose all data.
+  allowBootDisks: false
 
   # The spec of the CurveCluster (see `kubectl explain curvecluster.spec`). To back up data and metadata, set bucket,
   # endpoint and secretRef in backup.s3. To run the web dashboard, set dashboard.enabled.

@@ -230,7 +230,7 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
     until("it has its account", lambda: "default" in run(kubernetes, "get", "serviceaccounts", "-n", "strict"))
     on_claims = pods({**BASE, "metaserver": {}, "etcd": {"volumeClaim": {}}})
     assert refused(kubernetes, on_claims, "insufficient quota") == set(map(role_of, on_claims)) - {"wipe"}
-    for chart in (charts, rendered("curve", "strict", None, only("cluster"), gke)):
+    for chart in (charts, rendered("curve", "strict", {"cluster": {"allowBootDisks": True}}, only("cluster"), gke)):
         run(kubernetes, "delete", "resourcequotas", "--all", "-n", "strict")
         kubernetes.apply(*(each for each in chart if each["kind"] == "ResourceQuota"))
         until("the quota lets them in", lambda: not refused(kubernetes, on_claims, "insufficient quota"))

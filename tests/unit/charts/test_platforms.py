@@ -40,7 +40,7 @@ def test_every_pod_selects_nodes_that_can_run_the_image(architecture: str) -> No
 
 @pytest.mark.parametrize(("version", "disabled"), [("1.31.4-eks-1", True), ("1.32.0-gke.1", False)])
 def test_resizer_recovers_from_failures_only_where_kubernetes_can(version: str, disabled: bool) -> None:
-    pods = pod_specs(rendered("curve", "curve", {}, f"--kube-version={version}"))
+    pods = pod_specs(rendered("curve", "curve", {"cluster": {"allowBootDisks": True}}, f"--kube-version={version}"))
     resizers = [each for pod in pods for each in pod["containers"] if each["name"].endswith("resizer")]
     assert {"--feature-gates=RecoverVolumeExpansionFailure=false" in each["args"] for each in resizers} == {disabled}
 
@@ -54,3 +54,31 @@ def test_network_policies_are_on_and_let_an_ingress_reach_the_dashboard() -> Non
     assert not dashboard_rules({})
     exposed = {"spec": {"dashboard": {"enabled": True}}, "dashboardIngress": {"host": "curve.example.com"}}
     assert dashboard_rules({"cluster": exposed}) == [{"ports": [{"port": "web"}]}]
+
+
+CLAIM_SETS = {"volumeClaimSets": [{"name": "ssd", "count": 3, "storageClassName": "gp3", "size": "100Gi"}]}
+ON_CLAIMS = {"etcd": {"volumeClaim": {"storageClassName": "gp3"}}, "storage": CLAIM_SETS, "metaserver": CLAIM_SETS}
+EKS = "--kube-version=1.33.4-eks-e386d34"
+
+
+@pytest.mark.parametrize(
+    ("flag", "service"),
+    [
+        (EKS, "EKS"),
+        ("--api-versions=vpcresources.k8s.aws/v1beta1", "EKS"),
+        ("--kube-version=1.33.5-gke.1", "GKE"),
+        ("--api-versions=acn.azure.com/v1alpha", "AKS"),
+    ],
+)
+def test_managed_service_gets_data_on_boot_disks_only_if_the_user_insists(flag: str, service: str) -> None:
+    with pytest.raises(AssertionError, match=f"boot disks, which {service} erases"):
+        rendered("curve", "curve", {}, flag)
+    assert rendered("curve", "curve", {"cluster": {"allowBootDisks": True}}, flag)
+
+
+def test_every_daemon_with_data_must_leave_the_boot_disks() -> None:
+    assert rendered("curve", "curve", {"cluster": {"spec": ON_CLAIMS}}, EKS)
+    on_one_node = {**CLAIM_SETS, "nodes": [{"name": "a", "directories": [{"path": "/data"}]}]}
+    for part, value in (("etcd", {}), ("metaserver", {}), ("storage", {}), ("storage", on_one_node)):
+        with pytest.raises(AssertionError, match=rf"In cluster.spec, \w+ {part}\.[\w ]+ \(see"):
+            rendered("curve", "curve", {"cluster": {"spec": {**ON_CLAIMS, part: value}}}, EKS)

@@ -165,7 +165,7 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
 @pytest.mark.parametrize("part", ["operator", "cluster"])
 def test_priority_class_quota_is_enabled_automatically_only_on_gke(part: str) -> None:
     def quotas(flag: str, *settings: str) -> bool:
-        return "kind: ResourceQuota" in manifests(part, *settings, flags=(flag,))
+        return "kind: ResourceQuota" in manifests(part, "cluster.allowBootDisks=true", *settings, flags=(flag,))
 
     assert quotas("--kube-version=1.33.5-gke.1") and quotas("--api-versions=networking.gke.io/v1")
     assert not quotas("--kube-version=1.33.5") and not quotas("--kube-version=1.33.5-gke.1", "priorityClassQuota=never")

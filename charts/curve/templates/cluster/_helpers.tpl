@@ -141,6 +141,39 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{- /* The managed service whose nodes are replaced automatically: EKS, GKE, AKS or nothing. `helm template` cannot see
+       the nodes, and knows the version and the API groups only from its flags, which Argo CD passes. */}}
+{{- define "curve.cluster.managedService" -}}
+{{- $services := list
+  (dict "name" "EKS" "version" "-eks-" "group" "vpcresources.k8s.aws" "label" "eks.amazonaws.com/nodegroup")
+  (dict "name" "GKE" "version" "-gke" "group" "networking.gke.io" "label" "cloud.google.com/gke-nodepool")
+  (dict "name" "AKS" "group" "acn.azure.com" "label" "kubernetes.azure.com/cluster") }}
+{{- $nodes := (lookup "v1" "Node" "" "").items }}
+{{- $found := "" }}
+{{- range $service := $services }}
+{{- if and .version (contains .version $.Capabilities.KubeVersion.Version) }}{{ $found = .name }}{{ end }}
+{{- range $.Capabilities.APIVersions }}{{ if hasPrefix (print $service.group "/") . }}{{ $found = $service.name }}{{ end }}{{ end }}
+{{- range $nodes }}{{ if hasKey (.metadata.labels | default dict) $service.label }}{{ $found = $service.name }}{{ end }}{{ end }}
+{{- end }}
+{{- $found }}
+{{- end }}
+
+{{- /* Fails if a managed service would erase the cluster's data together with a node. */}}
+{{- define "curve.cluster.checkNotOnBootDisks" -}}
+{{- $spec := include "curve.cluster.spec" . | fromYaml }}
+{{- $directories := ($spec.storage).directories }}
+{{- range ($spec.storage).nodes }}{{ $directories = or $directories .directories }}{{ end }}
+{{- $missing := list }}
+{{- if not (or (hasKey $spec.etcd "volumeClaim") $spec.etcd.endpoints) }}{{ $missing = append $missing "set etcd.volumeClaim" }}{{ end }}
+{{- if $directories }}{{ $missing = append $missing "use storage.volumeClaimSets instead of directories" }}{{ end }}
+{{- if and (hasKey $spec "metaserver") (not ($spec.metaserver).volumeClaimSets) }}{{ $missing = append $missing "set metaserver.volumeClaimSets" }}{{ end }}
+{{- if and $missing (not .Values.cluster.allowBootDisks) }}
+{{- with include "curve.cluster.managedService" . }}
+{{- fail (printf "the cluster would keep data on the nodes' boot disks, which %s erases whenever it replaces a node. In cluster.spec, %s (see docs/how-to/choose-disks.md#use-pvcs-on-cloud-nodes). To accept that all data can be lost, set cluster.allowBootDisks=true" . (join ", and " $missing)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- /* The names of the release's StorageClasses, separated by spaces. */}}
 {{- define "curve.cluster.storageClassNames" -}}
 {{- $names := list }}

@@ -1,4 +1,5 @@
 {{- if .Values.cluster.enabled }}
+{{- include "curve.cluster.checkNotOnBootDisks" . }}
 {{- include "curve.cluster.checkNotStoredInItself" . -}}
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
