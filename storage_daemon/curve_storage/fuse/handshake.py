@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import errno
+import mmap
 
 import msgspec
 
 from curve_storage.fuse import abi
-from curve_storage.units import KiB, MiB
+from curve_storage.units import MiB
 
 MAX_WRITE = MiB
-_PAGE = 4 * KiB
 DEFAULT_INIT_FLAGS = (
     abi.Init.ASYNC_READ
     | abi.Init.BIG_WRITES
@@ -71,6 +71,6 @@ def negotiate(
     # The kernel reads ahead by the smaller of MAX_WRITE and its setting for the mount, which is 128 KiB by default.
     body = abi.INIT_OUT.pack(
         abi.MAJOR, parameters.minor, MAX_WRITE, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,
-        MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, 0,
+        MAX_WRITE, 1, MAX_WRITE // mmap.PAGESIZE, 0, granted >> 32, 0,
     )  # fmt: skip
     return parameters, body
