@@ -14,10 +14,11 @@ from curve_kube.objects.custom import CurveCluster
 from curve_kube.objects.meta import KubeObject
 from curve_operator import names
 from curve_storage.cli.output import size, styled_state
-from curve_storage.diagnosis.causes import fold
+from curve_storage.diagnosis.causes import fold, name_only_claims
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.kube import Condition
 from curve_storage.diagnosis.model import ClusterState, Status
+from curve_storage.diagnosis.pool_usage import PoolUsage, list_pool_usage
 from curve_storage.diagnosis.rates import measure
 from curve_storage.diagnosis.report import CLAIM, CLUSTER, INFO, Finding, Load
 from curve_storage.diagnosis.rules.kubernetes import CONDITION_CODES
@@ -46,6 +47,7 @@ class Summary(Struct, kw_only=True):
 
     time: float
     status: Status | None
+    pools: list[PoolUsage]
     findings: list[Finding]
     claim_problems: int
     conditions: list[Condition]
@@ -72,10 +74,11 @@ def summarize(states: Sequence[ClusterState], objects: Sequence[KubeObject], nam
     remaining = state.values("curve_rebuild_remaining_bytes")
     copied = sum(state.values("curve_rebuild_bytes_total")) - sum(before.values("curve_rebuild_bytes_total"))
     # Folding moves each finding that is merely the effect of another into that one's `effects`.
-    causes = fold(derive_findings(state, before))
+    causes = name_only_claims(fold(derive_findings(state, before)), state.names_without_claim())
     return Summary(
         time=state.time,
         status=state.status,
+        pools=list_pool_usage(state.pools),
         findings=[each for each in causes if each.scope == CLUSTER and each.code not in CONDITION_CODES],
         claim_problems=sum(each.scope == CLAIM and each.severity != INFO for each in causes),
         conditions=[each for each in state.kubernetes.conditions if each.kind != names.SCHEDULE_KIND],
@@ -131,7 +134,12 @@ def _list_facts(summary: Summary) -> Iterator[tuple[str, str]]:
             yield "copysets", f"{status.copysets_healthy} of {status.copysets} healthy"
         if len(status.versions) > 1:
             yield "versions", f"{', '.join(status.versions)} at feature level {status.feature_level}"
-        yield "disks", f"{size(status.used)} of {size(status.capacity)} used, after replication"
+    for each in summary.pools:
+        pool = each.pool
+        offline = f", of which {size(pool.offline)} is offline" if pool.offline else ""
+        total = size(pool.capacity + pool.offline)
+        usage = f"{total} with unknown use" if pool.used is None else f"{size(pool.used)} used of {total}"
+        yield f"pool {each.name}", f"{usage}{offline} ({each.note or 'after replication'})"
     if load := summary.load:
         yield "load", f"{load.iops:.0f} IOPS, {format_size(load.read_bytes + load.write_bytes)}/s"
     if summary.rebuild_remaining_bytes:

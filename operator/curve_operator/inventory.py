@@ -99,6 +99,20 @@ class _ScheduleStatus(Record, frozen=True):
     next_schedule_time: str | None = None
 
 
+class _DiskStatus(Record, frozen=True):
+    """The name of a disk in a cluster's status. `id` is 0 until its daemon has registered."""
+
+    id: int = 0
+    path: str = ""
+
+
+class _ClusterStatus(Record, frozen=True):
+    """The disks in a cluster's status."""
+
+    disks: tuple[_DiskStatus, ...] = ()
+    metaservers: tuple[_DiskStatus, ...] = ()
+
+
 def convert(
     objects: Iterable[KubeObject], namespace: str, failures: Mapping[str, str] | None = None
 ) -> kube.Kubernetes:
@@ -135,6 +149,7 @@ def convert(
         conditions=_conditions(objects, namespace),
         snapshots=[each for each in snapshots if (each.namespace, each.claim) in claim_keys],
         snapshot_classes=list(snapshot_classes.values()),
+        devices=_devices(objects, namespace),
         limit_ranges=find_limit_ranges(_of_kind(objects, LimitRange), namespace),
         unknown={
             field: failures[kind.resource.kind] for kind, field in _FIELDS.items() if kind.resource.kind in failures
@@ -394,6 +409,16 @@ def _conditions(objects: Sequence[KubeObject], namespace: str) -> list[kube.Cond
         for owner in owners
         for condition in owner.conditions
     ]
+
+
+def _devices(objects: Sequence[KubeObject], namespace: str) -> dict[int, str]:
+    """Return the device, directory or PVC of each disk by its ID."""
+    clusters = [each for each in _of_kind(objects, CurveCluster) if each.namespace == namespace]
+    # The disks of several clusters would have the same IDs.
+    if len(clusters) != 1:
+        return {}
+    status = msgspec.convert(clusters[0].status, _ClusterStatus)
+    return {disk.id: disk.path for disk in (*status.disks, *status.metaservers) if disk.id}
 
 
 def _snapshot_class(item: VolumeSnapshotClass) -> kube.SnapshotClass:

@@ -30,7 +30,7 @@ def two_tenants(suffix: str = "", time: float = 1000.0) -> model.ClusterState:
     reason = model.Reason(code="chunkserver_offline", message=f"secret reason{suffix}", disk=3)
     state = model.ClusterState(
         time=time,
-        status=model.Status(health="degraded", leader="secret-mds", capacity=100 * GiB, reasons=[reason], copysets=1),
+        status=model.Status(health="degraded", leader="secret-mds", reasons=[reason], copysets=1),
         pools=[model.Pool(id=1, name=f"secret-pool{suffix}", capacity=100 * GiB)],
         disks=[
             model.Disk(id=n, node=f"node{n}{suffix}", zone=f"{n}{suffix}", path="/secret", capacity=100 * GiB)

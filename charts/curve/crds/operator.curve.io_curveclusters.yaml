@@ -35,12 +35,9 @@ spec:
     - name: Ready
       type: string
       jsonPath: .status.ready
-    - name: Capacity
+    - name: Pools
       type: string
-      jsonPath: .status.capacity.total
-    - name: Used
-      type: string
-      jsonPath: .status.capacity.used
+      jsonPath: .status.poolUsage
     - name: Version
       type: string
       jsonPath: .status.version
@@ -1454,23 +1451,9 @@ spec:
                   available:
                     type: integer
                 type: object
-              capacity:
-                description: The cluster's capacity and usage, in bytes and in readable form.
-                properties:
-                  totalBytes:
-                    format: int64
-                    type: integer
-                  usedBytes:
-                    format: int64
-                    type: integer
-                  volumeBytes:
-                    format: int64
-                    type: integer
-                  total:
-                    type: string
-                  used:
-                    type: string
-                type: object
+              poolUsage:
+                description: Used and total space of each pool, after replication
+                type: string
               pools:
                 items:
                   description: The health and usage of one pool. For a local pool, these are the sums over all nodes.

@@ -49,17 +49,6 @@ class CopysetCount(ApiModel):
     available: int = 0
 
 
-class Capacity(ApiModel):
-    """The cluster's capacity and usage, in bytes and in readable form."""
-
-    total_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
-    used_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
-    # The sum of the sizes of the volumes, whether or not they have been written.
-    volume_bytes: int = Field(default=0, json_schema_extra={"format": "int64"})
-    total: str = ""
-    used: str = ""
-
-
 class PoolStatus(ApiModel):
     """The health and usage of one pool. For a local pool, these are the sums over all nodes."""
 
@@ -150,7 +139,7 @@ class ClusterStatus(ApiModel):
     )
     etcd_outage: EtcdOutage | None = Field(default=None, description="Present while etcd has no quorum")
     copysets: CopysetCount = CopysetCount()
-    capacity: Capacity = Capacity()
+    pool_usage: str = Field(default="", description="Used and total space of each pool, after replication")
     # The API server needs the bound to estimate the cost of the CEL rule that reads this list.
     pools: list[PoolStatus] = Field(default=[], max_length=2000)
     volumes: int = 0

@@ -152,6 +152,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 pool.volumes,
                 pool.volumes_attached,
                 pool.allocated,
+                pool.HasField("used"),
             )
             for pool in status.pools
         ),
@@ -183,9 +184,6 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
         copysets_available=status.copysets_available,
         volumes=status.volumes,
         volume_names=paths,
-        volume_bytes=status.volume_bytes,
-        capacity=status.capacity,
-        used=status.used,
         versions=tuple(status.versions),
         lost=any(reason.code == "metadata_lost" for reason in status.reasons),
         level=status.feature_level.level,

@@ -53,6 +53,7 @@ class PoolView:
         crowded: The number of copysets that span fewer zones than required.
         volumes: The number of its volumes, including deleted ones that still have data or snapshots.
         allocated: The bytes in its segments.
+        is_used_known: False if none of its disks has reported. `used` is then 0.
     """
 
     name: str
@@ -65,6 +66,7 @@ class PoolView:
     volumes: int = 0
     volumes_attached: int = 0
     allocated: int = 0
+    is_used_known: bool = True
 
 
 @dataclass(frozen=True)
@@ -132,9 +134,6 @@ class MdsView:
     copysets_available: int = 0
     volumes: int = 0
     volume_names: tuple[str, ...] = ()
-    volume_bytes: int = 0
-    capacity: int = 0
-    used: int = 0
     versions: tuple[str, ...] = ()
     level: int = 0
     filesystems: tuple[str, ...] = ()

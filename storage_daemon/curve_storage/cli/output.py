@@ -48,7 +48,9 @@ def message_to_dict(message: Message) -> dict[str, Any]:
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         name = field.name
-        out = _value(field, value)
+        # An optional number that is not set is unknown, and must not be shown as zero.
+        is_unknown = field.has_presence and field.message_type is None and not message.HasField(name)
+        out = None if is_unknown else _value(field, value)
         # A field such as `created_ms` is a point in time and becomes `created`. `stall_ms` is a duration.
         if name.endswith("_ms") and name != "stall_ms":
             name = name.removesuffix("_ms")
@@ -160,12 +162,14 @@ def show_fields(data: dict[str, Any], fields: Sequence[tuple[str, str]], format:
     show(data, format, render)
 
 
-def size(value: int) -> str:
+def size(value: int | None) -> str:
+    if value is None:
+        return "unknown"
     return format_size(value) if value else "0"
 
 
-def percent(part: int, whole: int) -> str:
-    return f"{100 * part / whole:.0f} %" if whole else "-"
+def percent(part: int | None, whole: int) -> str:
+    return f"{100 * part / whole:.0f} %" if whole and part is not None else "-"
 
 
 HEALTH_STYLE = {

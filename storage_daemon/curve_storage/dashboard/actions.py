@@ -108,7 +108,7 @@ def create_form(kind: ActionKind, target: str, view: View) -> Form:
     if kind == ActionKind.CANCEL_DRAIN:
         return Form(kind, target, f"Cancel the drain of {disk}", "The disk accepts new data again.")
     impact = find_impact(view, f"disk/{target}")
-    if not impact.fits:
+    if not impact.fits or impact.bytes_to_copy is None:
         raise FailedPrecondition(f"cannot drain {disk}: {impact.obstacle}", todo="Add a disk first")
     effect = f"About {format_size(impact.bytes_to_copy)} is copied to other disks while all PVCs stay in use."
     return Form(kind, target, f"Drain {disk}", f"{effect} The empty disk is then retired permanently.")

@@ -10,6 +10,23 @@ from curve_storage.diagnosis.kube import Event
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import INFO, WARNING, Finding
 
+_STORAGE_KINDS = ("Curve", "PersistentVolume", "VolumeSnapshot", "VolumeGroupSnapshot")
+"""The beginnings of the kinds whose events concern storage."""
+_STORAGE_WARNINGS = (
+    "FailedAttachVolume",
+    "FailedMapVolume",
+    "FailedMount",
+    "FileSystemResizeFailed",
+    "VolumeResizeFailed",
+)
+_ROUTINE_REASONS = (
+    "CreatingSnapshot", "ExternalExpanding", "ExternalProvisioning", "Provisioning", "Resizing", "SnapshotCreated",
+    "WaitForFirstConsumer", "WaitForPodScheduled",
+)  # fmt: skip
+"""The steps of an operation, whose result has an event of its own."""
+_POD_FINDINGS = ("pod_not_ready", "metrics_unreachable")
+"""These come and go with every restart of a pod. They are shown while they last, but leave no entries."""
+
 
 @dataclass(frozen=True)
 class Entry:
@@ -25,6 +42,13 @@ class Entry:
     namespace: str = ""
 
 
+def concerns_storage(event: Event) -> bool:
+    """Return whether an event belongs on the activity page. Those about the routine life of pods do not."""
+    if event.kind.startswith(_STORAGE_KINDS):
+        return event.warning or event.reason not in _ROUTINE_REASONS
+    return event.reason.startswith("Curve") or event.reason in _STORAGE_WARNINGS
+
+
 def describe_event(event: Event) -> Entry:
     title = f"{event.reason}: {event.kind} {event.namespace}/{event.name}"
     return Entry(event.time, WARNING if event.warning else INFO, title, event.message, event.namespace)
@@ -38,15 +62,15 @@ def compare_findings(before: Sequence[Finding], after: Sequence[Finding], time: 
     old = {(each.code, each.summary, each.subject) for each in flatten(before)}
     new = {(each.code, each.summary, each.subject) for each in flatten(after)}
     for finding in before:
-        if (finding.code, finding.summary, finding.subject) not in new:
+        if (finding.code, finding.summary, finding.subject) not in new and finding.code not in _POD_FINDINGS:
             yield Entry(time, "good", f"No longer reported: {finding.summary}", finding.subject)
     for finding in after:
-        if (finding.code, finding.summary, finding.subject) not in old:
+        if (finding.code, finding.summary, finding.subject) not in old and finding.code not in _POD_FINDINGS:
             yield Entry(time, finding.severity, finding.summary, finding.evidence)
 
 
 def compare_states(before: ClusterState, after: ClusterState) -> Iterator[Entry]:
-    """Yield an entry for each change of the cluster's health, its MDS leader, or the nodes that use a volume."""
+    """Yield an entry for each change of the cluster's health, its MDS leader, or the nodes that use a PVC."""
     if before.status is None or after.status is None:
         return
     if (health := after.status.health) != before.status.health:
@@ -54,7 +78,7 @@ def compare_states(before: ClusterState, after: ClusterState) -> Iterator[Entry]
     if after.status.leader != before.status.leader:
         yield Entry(after.time, INFO, "The MDS leader changed", f"The leader is {after.status.leader}")
     nodes = {volume.name: volume.nodes for volume in before.volumes}
-    for volume in after.volumes:
+    for volume in filter(after.is_claim, after.volumes):
         if volume.nodes != nodes.get(volume.name, []):
             change = f"In use on {', '.join(volume.nodes)}" if volume.nodes else "No longer in use"
             yield Entry(after.time, INFO, f"{change}: {volume.name}", namespace=volume.namespace)

@@ -14,7 +14,7 @@ from curve_storage.aio.pacing import cooperatively
 from curve_storage.aio.repeat import idle, repeat
 from curve_storage.dashboard.activity import Entry, compare_findings, compare_states
 from curve_storage.dashboard.history import History
-from curve_storage.diagnosis.causes import fold, prioritize
+from curve_storage.diagnosis.causes import fold, name_only_claims, prioritize
 from curve_storage.diagnosis.findings import derive_findings
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.protection import Protection, assess_protection
@@ -52,8 +52,8 @@ class Monitor:
             time of the last answer, so that the pages do not become empty.
         outage: Why `shown` is not current, or "".
         causes: The `findings`, grouped by root cause.
-        used_history: The used capacity over time. `total_history` has the cluster's load, and `claim_histories` that of
-            each PVC.
+        pool_histories: The used bytes of each pool over time. `total_history` has the cluster's load, and
+            `claim_histories` that of each PVC.
     """
 
     def __init__(self, collect: Callable[[], Awaitable[ClusterState]]) -> None:
@@ -71,7 +71,7 @@ class Monitor:
         self.findings: list[Finding] = []
         self.causes: list[Finding] = []
         self.activity: deque[Entry] = deque(maxlen=MAX_ACTIVITY)
-        self.used_history = History(1)
+        self.pool_histories: dict[str, History] = {}
         self.total_history = History(len(CHARTED))
         self.claim_histories: dict[str, History] = defaultdict(lambda: History(len(CHARTED)))
 
@@ -135,7 +135,8 @@ class Monitor:
             before = self.state if self.state.time else None
             rates = await asyncio.to_thread(measure, before, state) if before else Rates()
             findings = await asyncio.to_thread(derive_findings, state, before)
-            causes = prioritize(await asyncio.to_thread(fold, findings), next(iter(self.causes), None))
+            causes = name_only_claims(await asyncio.to_thread(fold, findings), state.names_without_claim())
+            causes = prioritize(causes, next(iter(self.causes), None))
             await self._record_claims(state, rates)
             self._record(state, rates, causes)
             self.before = before
@@ -162,8 +163,10 @@ class Monitor:
         self.outage = "" if state.status else "no MDS answers"
         self.shown = _keep_lists(self.shown, state) if self.shown.status and not state.status else state
         start = state.time - rates.seconds
-        if state.status:
-            self.used_history.add(start, state.time, [state.status.used])
+        if state.status and "pools" not in state.unknown:
+            self.pool_histories = {pool.name: self.pool_histories.get(pool.name) or History(1) for pool in state.pools}
+            for pool in state.pools:
+                self.pool_histories[pool.name].add(start, state.time, [pool.used])
         if rates.seconds:
             self.total_history.add(start, state.time, _charted_values(rates.total))
 

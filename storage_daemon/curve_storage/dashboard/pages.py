@@ -19,13 +19,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from curve_storage.dashboard.activity import describe_event
+from curve_storage.dashboard.activity import concerns_storage, describe_event
 from curve_storage.dashboard.backend import SourceListing
 from curve_storage.dashboard.history import RANGES, History, forecast
 from curve_storage.dashboard.monitor import CHARTED
 from curve_storage.dashboard.view import View
 from curve_storage.diagnosis.impact import assess_impact
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState, Volume
+from curve_storage.diagnosis.pool_usage import PoolUsage, list_pool_usage
 from curve_storage.diagnosis.protection import VERDICTS, find_listing_gap
 from curve_storage.diagnosis.replications import list_replications
 from curve_storage.diagnosis.report import CLAIM, CLUSTER, INFO, SEVERITIES, Explanation, Impact, Load
@@ -37,6 +38,7 @@ PAGE_SIZE = 50
 BUSIEST_CLAIMS = 5
 RESTORE_POINTS = 10
 SOURCE_WARNINGS = 10
+ONGOING_PROBLEMS = 5
 
 Query = Mapping[str, str]
 Data = dict[str, Any]
@@ -154,9 +156,16 @@ def _is_changeable(volume: Volume) -> bool:
     return bool(volume.id or (volume.claim and volume.path))
 
 
+def _forecast_pool(histories: Mapping[str, History], usage: PoolUsage) -> Data:
+    pool = usage.pool
+    history = histories.get(pool.name) if pool.used is not None and pool.capacity else None
+    return {"usage": usage, "forecast": history and forecast(history.read("24h"), pool.capacity)}
+
+
 def _overview(view: View, query: Query) -> Data:
     state = view.state
-    rows = _list_claims(view, state.volumes)
+    volumes = list(filter(state.is_claim, state.volumes))
+    rows = _list_claims(view, volumes)
     # The causes are sorted by importance. The first real problem is shown on its own, above the lists of the others.
     lead = next((each for each in view.causes if each.severity != INFO), None)
     others = [each for each in view.causes if each is not lead]
@@ -166,8 +175,8 @@ def _overview(view: View, query: Query) -> Data:
         "claim_findings": _paginate([each for each in others if each.scope == CLAIM], query, "claim_page"),
         "claims": len(rows),
         "protection": Counter(row.verdict for row in view.get_protection()),
-        "claims_in_use": sum(1 for volume in state.volumes if _is_in_use(volume)),
-        "provisioned": sum(volume.size for volume in state.volumes if volume.path),
+        "claims_in_use": sum(1 for volume in volumes if _is_in_use(volume)),
+        "provisioned": sum(volume.size for volume in volumes if volume.path),
         "busiest": sorted(rows, key=_CLAIM_ORDERS["iops"])[:BUSIEST_CLAIMS],
         "load": view.rates.total if view.rates.seconds else None,
         "status": state.status,
@@ -175,7 +184,7 @@ def _overview(view: View, query: Query) -> Data:
     if view.cluster:
         data |= {
             "history": _read_history(view.cluster.total_history, query),
-            "forecast": state.status and forecast(view.cluster.used_history.read("24h"), state.status.capacity),
+            "pools": [_forecast_pool(view.cluster.pool_histories, each) for each in list_pool_usage(state.pools)],
             "disks": state.disks,
             "rebuild_remaining": _sum(state, "curve_rebuild_remaining_bytes"),
         }
@@ -186,7 +195,12 @@ def _claims(view: View, query: Query) -> Data:
     text = query.get("q", "").strip().lower()
     volumes = [v for v in view.state.volumes if text in " ".join([v.name, v.path, *v.pods, *v.nodes]).lower()]
     order = _choose(query, "sort", _CLAIM_ORDERS)
-    return {"sort": order, "claims": _paginate(sorted(_list_claims(view, volumes), key=_CLAIM_ORDERS[order]), query)}
+    rows = sorted(_list_claims(view, volumes), key=_CLAIM_ORDERS[order])
+    return {
+        "sort": order,
+        "claims": _paginate([row for row in rows if view.state.is_claim(row.volume)], query),
+        "others": _paginate([row for row in rows if not view.state.is_claim(row.volume)], query, "others"),
+    }
 
 
 def _claim(view: View, query: Query) -> Data:
@@ -307,8 +321,12 @@ def _databases(view: View, query: Query) -> Data:
 
 
 def _activity(view: View, query: Query) -> Data:
-    entries = [*view.activity, *map(describe_event, view.kubernetes.events)]
+    entries = [*view.activity, *map(describe_event, filter(concerns_storage, view.kubernetes.events))]
     return {
+        # However much has happened since, the problems that have not ended are on the first page.
+        "ongoing": _paginate(
+            [each for each in view.causes if each.severity != INFO], query, "ongoing", ONGOING_PROBLEMS
+        ),
         "entries": _paginate(sorted(entries, key=lambda entry: -entry.time), query),
         "moves": _paginate(view.state.moves, query, "moves"),
     }

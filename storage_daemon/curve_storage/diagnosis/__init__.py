@@ -2,8 +2,8 @@
 
 - `model`, `kube`, `samples`: the collected state, which can be stored as JSON.
 - `collect`, `convert`, `volume_sources`, `assemble`: read the state from the MDS and from the daemons' metrics.
-- `rates`, `rules`, `findings`, `causes`, `latency`, `chain`, `explain`, `impact`, `protection`, `restore_points`:
-  pure functions of one or two states.
+- `rates`, `rules`, `findings`, `causes`, `latency`, `chain`, `explain`, `impact`, `protection`, `restore_points`,
+  `pool_usage`: pure functions of one or two states.
 - `report`, `catalog`: their results, and the fixed texts and thresholds of the findings.
 - `render`, `bundle`, `redaction`: terminal output and support bundles.
 

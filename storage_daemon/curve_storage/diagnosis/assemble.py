@@ -56,6 +56,8 @@ def assemble(state: ClusterState, scrapes: Sequence[Scrape], kubernetes: Kuberne
     state.volumes = _with_unique_names(volumes)
     if kubernetes and kubernetes.nodes:
         state.disks = _locate_disks(state, {node.name for node in kubernetes.nodes})
+    if kubernetes:
+        state.disks = [replace(disk, device=kubernetes.devices.get(disk.id, "")) for disk in state.disks]
     _set_redundancy(state)
     _set_backup_series(state, created)
     return state

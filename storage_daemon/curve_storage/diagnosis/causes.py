@@ -15,7 +15,7 @@ way that fits:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from graphlib import TopologicalSorter
 from typing import Final
@@ -26,6 +26,14 @@ from curve_storage.diagnosis.catalog import entries, format_summary, rank
 from curve_storage.diagnosis.report import CLAIM, INFO, SEVERITIES, Finding
 
 _MAX_EVIDENCE: Final = 3
+
+
+def name_only_claims(causes: Iterable[Finding], other_volumes: Collection[str]) -> list[Finding]:
+    """Remove the volumes that are no PVCs from what the cluster's problems affect. `fold` still needs them."""
+    return [
+        each if each.scope == CLAIM else replace(each, claims=[n for n in each.claims if n not in other_volumes])
+        for each in causes
+    ]
 
 
 def fold(findings: Iterable[Finding]) -> list[Finding]:

@@ -37,9 +37,6 @@ def status(item: pb.StatusReply) -> model.Status:
         notices=[_reason(each) for each in item.notices],
         leader=next((each.name for each in item.mds if each.leader), ""),
         members=[each.name for each in item.mds],
-        capacity=item.capacity,
-        used=item.used,
-        provisioned=item.volume_bytes,
         copysets=item.copysets,
         copysets_healthy=item.copysets_healthy,
         copysets_available=item.copysets_available,
@@ -57,7 +54,8 @@ def pool(item: pb.Pool) -> model.Pool:
         replicas=item.replicas,
         capacity=item.capacity,
         allocated=item.allocated,
-        used=item.used,
+        used=item.used if item.HasField("used") else None,
+        offline=item.offline,
     )
 
 
@@ -74,7 +72,7 @@ def disk(item: pb.ChunkServer) -> model.Disk:
         state="error" if item.disk == pb.DISK_STATE_ERROR else state,
         draining=item.admin == pb.ADMIN_STATE_PENDING,
         capacity=item.capacity,
-        used=item.used,
+        used=item.used if item.HasField("used") else None,
         copysets=item.copysets,
         leaders=item.leaders,
         version=item.version,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from curve_storage.diagnosis.catalog import make_finding, merge, rank, restrict
-from curve_storage.diagnosis.causes import fold, prioritize
+from curve_storage.diagnosis.causes import fold, name_only_claims, prioritize
 from curve_storage.diagnosis.model import NO_BACKUP_STORE, ClusterState
 from curve_storage.diagnosis.report import SEVERITIES, Finding
 from curve_storage.diagnosis.rules.backups import check_backups
@@ -59,7 +59,8 @@ def examine(states: Sequence[ClusterState]) -> list[Finding]:
     advice = list(check_isolation(state, state.kubernetes)) if state.kubernetes else []
     if state.unknown.get("backups") == NO_BACKUP_STORE:
         advice.insert(0, make_finding("no_backup_target", "cluster", "the snapshotclone service has no store"))
-    return prioritize([*fold(derive_findings(state, states[0])), *advice])
+    causes = name_only_claims(fold(derive_findings(state, states[0])), state.names_without_claim())
+    return prioritize([*causes, *advice])
 
 
 def _check_completeness(state: ClusterState) -> Iterator[Finding]:

@@ -47,27 +47,46 @@ def assess_impact(state: ClusterState, target: str) -> Impact:
         return is_affected(each) and len(survivors) <= len(each.disks) // 2
 
     stopped = state.volumes_on(loses_quorum)
-    obstacle = _find_obstacle(state, lost)
+    others = state.names_without_claim()
+    used = _estimate_use(state)
+    is_known = lost.keys() <= used.keys()
+    obstacle = _find_obstacle(state, lost, used)
     return Impact(
         target=target,
         disks=sorted(lost),
-        stopped=stopped,
-        degraded=sorted(set(state.volumes_on(is_affected)).difference(stopped)),
-        attached=attached,
-        bytes_to_copy=sum(disk.used for disk in lost.values()),
+        stopped=[name for name in stopped if name not in others],
+        other_stopped=[name for name in stopped if name in others],
+        degraded=sorted(set(state.volumes_on(is_affected)).difference(stopped, others)),
+        attached=[name for name in attached if name not in others],
+        bytes_to_copy=sum(used[disk] for disk in lost) if is_known else None,
         fits=not obstacle,
         obstacle=obstacle,
     )
 
 
-def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
+def _estimate_use(state: ClusterState) -> dict[int, int]:
+    """Return the used bytes of each disk by ID. Where they are unknown, those of its peers serve, if any are known."""
+    used = {disk.id: disk.used for disk in state.disks if disk.used is not None}
+    per_copyset = {disk.id: disk.used // max(disk.copysets, 1) for disk in state.disks if disk.used is not None}
+    for disk in state.disks:
+        if disk.used is None:
+            sets = [each for each in state.replica_sets if disk.id in each.disks]
+            sizes = [[per_copyset[peer] * each.copysets for peer in each.disks if peer in per_copyset] for each in sets]
+            if all(sizes):
+                used[disk.id] = sum(map(max, sizes))
+    return used
+
+
+def _find_obstacle(state: ClusterState, lost: dict[int, Disk], used: dict[int, int]) -> str:
     """Place each lost replica on the eligible disk with the most free space, and say why that fails, if it does.
 
     The replicas on a disk are assumed to have the same size.
     """
+    if unknown := [disk for disk in lost.values() if disk.id not in used]:
+        return f"it is unknown how much data {unknown[0]} holds"
     disks = {disk.id: disk for disk in state.disks}
     usable = [d for d in state.disks if d.id not in lost and d.state in ("online", "formatting") and not d.draining]
-    free = {disk.id: disk.capacity - disk.used for disk in usable}
+    free = {disk.id: disk.capacity - used.get(disk.id, disk.capacity) for disk in usable}
     for each in state.replica_sets:
         leaving = [lost[member] for member in each.disks if member in lost]
         if not leaving:
@@ -79,7 +98,7 @@ def _find_obstacle(state: ClusterState, lost: dict[int, Disk]) -> str:
                 if not eligible:
                     return f"no other disk in a suitable zone can take the replicas of {source}"
                 chosen = max(eligible, key=lambda disk: free[disk.id])
-                free[chosen.id] -= source.used // max(source.copysets, 1)
+                free[chosen.id] -= used[source.id] // max(source.copysets, 1)
                 members.append(chosen)
     # Replicas were placed even where they did not fit, so the negative balances add up to the missing space.
     missing = -sum(min(space, 0) for space in free.values())

@@ -251,6 +251,7 @@ class Kubernetes(Struct, kw_only=True):
 
     Attributes:
         claims: The claims of this Curve cluster, and unbound ones that may be meant for it.
+        devices: The device, directory or PVC of each disk, by the disk's ID.
         unknown: The names of the other fields that could not be read, each with the reason. It has "schedules" if
             those of the claims are unknown, and "namespaces" if their `opt_out` is.
     """
@@ -267,6 +268,7 @@ class Kubernetes(Struct, kw_only=True):
     snapshot_classes: list[SnapshotClass] = []
     databases: list[Database] = []
     limit_ranges: list[LimitRange] = []
+    devices: dict[int, str] = {}
     unknown: dict[str, str] = {}
 
     def pods_by_claim(self) -> dict[str, list[Pod]]:

@@ -33,7 +33,7 @@ class Reason(Struct, kw_only=True):
 
 
 class Status(Struct, kw_only=True):
-    """The summary of the leading MDS. `capacity` and `used` are usable space, after replication."""
+    """The summary of the leading MDS."""
 
     cluster_id: str = ""
     health: str = "healthy"
@@ -41,9 +41,6 @@ class Status(Struct, kw_only=True):
     notices: list[Reason] = []
     leader: str = ""
     members: list[str] = []
-    capacity: int = 0
-    used: int = 0
-    provisioned: int = 0
     copysets: int = 0
     copysets_healthy: int = 0
     copysets_available: int = 0
@@ -53,7 +50,10 @@ class Status(Struct, kw_only=True):
 
 
 class Pool(Struct, kw_only=True):
-    """A pool of the `kind` "block" or "meta". Its sizes are usable space, after replication."""
+    """A pool of the `kind` "block" or "meta". Its sizes are usable space, after replication.
+
+    `used` is None if it is unknown. `offline` is missing from `capacity` because disks are offline.
+    """
 
     id: int
     name: str
@@ -61,7 +61,8 @@ class Pool(Struct, kw_only=True):
     replicas: int = 3
     capacity: int = 0
     allocated: int = 0
-    used: int = 0
+    used: int | None = 0
+    offline: int = 0
 
 
 class Disk(Struct, kw_only=True):
@@ -69,6 +70,9 @@ class Disk(Struct, kw_only=True):
 
     Attributes:
         state: "online", "formatting", "full", "unstable", "offline" or "error".
+        path: Its directory as its daemon sees it.
+        device: Its device, directory or PVC as the CurveCluster names it, or "".
+        used: None if it is unknown, as for a disk that has not reported to the present MDS leader.
     """
 
     id: int
@@ -80,18 +84,19 @@ class Disk(Struct, kw_only=True):
     path: str = ""
     state: str = "online"
     draining: bool = False
+    device: str = ""
     capacity: int = 0
-    used: int = 0
+    used: int | None = 0
     copysets: int = 0
     leaders: int = 0
     version: str = ""
 
     def __str__(self) -> str:
-        return f"disk {self.id} on node {self.node}"
+        return f"disk {self.id} on node {self.node}" + (f" ({self.device})" if self.device else "")
 
     @property
     def name(self) -> str:
-        """The text "ID on node NODE", which names the disk in the summary of a finding."""
+        """The text "ID on node NODE (DEVICE)", which names the disk in the summary of a finding."""
         return str(self).removeprefix("disk ")
 
     @property
@@ -326,6 +331,14 @@ class ClusterState(Struct, kw_only=True):
     def values(self, metric: str, **labels: str) -> list[float]:
         """Return the values of a metric that have the given labels."""
         return [value for _, series, value in self.select(metric) if labels.items() <= series.labels.items()]
+
+    def is_claim(self, volume: Volume) -> bool:
+        """Return whether a volume counts as a PVC. Outside Kubernetes, every volume does."""
+        return self.kubernetes is None or bool(volume.claim)
+
+    def names_without_claim(self) -> set[str]:
+        """Return the names of the volumes that are no PVCs, such as object stores and whole file systems."""
+        return {volume.name for volume in self.volumes if not self.is_claim(volume)}
 
     def names_by_id(self) -> dict[str, str]:
         """Return the name of each block volume by the value of the metrics' label `volume`."""

@@ -134,9 +134,10 @@ def render_impact(impact: Impact) -> RenderableType:
     rows = {
         f"Disks of {impact.target}": ", ".join(map(str, impact.disks)) or "none",
         "PVCs that stop if it fails": count(impact.stopped),
+        **({"Other volumes that stop": count(impact.other_stopped)} if impact.other_stopped else {}),
         "PVCs that lose a replica": count(impact.degraded),
         "PVCs that are in use there": count(impact.attached),
-        "Data to rebuild or drain": format_size(impact.bytes_to_copy),
+        "Data to rebuild or drain": "unknown" if impact.bytes_to_copy is None else format_size(impact.bytes_to_copy),
         "Fits on the other disks": "yes" if impact.fits else f"no, because {impact.obstacle}",
     }
     return _grid(rows.items())

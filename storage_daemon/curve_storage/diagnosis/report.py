@@ -128,7 +128,8 @@ class Impact(Struct, kw_only=True):
         stopped: The claims whose data would have no quorum after the loss. A drain stops none.
         degraded: The other claims that would lose a replica.
         attached: The claims that are in use on the node, whose pods would have to move.
-        bytes_to_copy: An estimate of the data that a rebuild or a drain copies.
+        other_stopped: The volumes that would have no quorum either, but are no PVCs.
+        bytes_to_copy: An estimate of the data that a rebuild or a drain copies, or None if it is unknown.
         obstacle: Why the data does not fit on the other disks, or "" if it does.
     """
 
@@ -137,7 +138,8 @@ class Impact(Struct, kw_only=True):
     stopped: list[str]
     degraded: list[str]
     attached: list[str]
-    bytes_to_copy: int
+    other_stopped: list[str] = []
+    bytes_to_copy: int | None
     fits: bool
     obstacle: str = ""
 

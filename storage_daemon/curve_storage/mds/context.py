@@ -156,6 +156,11 @@ class MdsContext:
         usages = [self.process_usage(each.id) for each in processes]
         return sum(capacity for capacity, _ in usages), sum(used for _, used in usages)
 
+    def is_usage_known(self, chunkserver: int) -> bool:
+        """Return whether a process has told this leader how many bytes it uses. Its registration does not."""
+        state = self.monitor.servers.get(chunkserver)
+        return state is not None and bool(state.beat.capacity and (state.beat.used or state.has_full_report))
+
     def process_usage(self, chunkserver: int) -> tuple[int, int]:
         """Return the (capacity, used) bytes of one process of a disk, from its last heartbeat.
 

@@ -258,7 +258,8 @@ def _check_space(context: MdsContext, reserve: SpaceReserve) -> Iterable[HealthR
         )
     for pool in context.tables.pools.values():
         total = used = 0
-        for member in context.members_of_pool(pool):
+        # A disk whose use is unknown must not make the pool look emptier.
+        for member in filter(context.is_usage_known, context.members_of_pool(pool)):
             capacity, taken = context.process_usage(member)
             total += capacity
             used += taken

@@ -237,7 +237,8 @@ def _sample_pools(term: LeaderTerm, survey: CopysetSurvey) -> Iterator[Sample]:
     context = term.context
     for pool in context.tables.pools.values():
         yield _POOL_CAPACITY.sample(term.space.pool_capacity(pool), pool.name)
-        yield _POOL_USED.sample(term.space.pool_used(pool), pool.name)
+        if (used := term.space.pool_used(pool)) is not None:
+            yield _POOL_USED.sample(used, pool.name)
         yield _POOL_ALLOCATED.sample(context.tables.allocated_in(pool.id), pool.name)
     counts = term.health.count_copysets(survey)
     yield _COPYSETS.sample(counts.healthy, health.HEALTHY)
@@ -262,7 +263,7 @@ def _sample_disks(context: MdsContext, view: ClusterView, now: float) -> Iterato
         yield _DISK_COPYSETS.sample(sum(view.load[each.id] for each in processes), *labels)
         yield _DISK_SCATTER.sample(context.tables.disk_scatter_width(record.disk_id), *labels)
         yield _DISK_CAPACITY.sample(capacity, *labels)
-        if all(context.monitor.has_reported(each.id) for each in processes):
+        if all(context.is_usage_known(each.id) for each in processes):
             yield _DISK_USED.sample(used, *labels)
     for kind, state in product(_KINDS, OnlineState):
         yield _SERVERS.sample(counts[kind, state], _KINDS[kind], state.name.lower())

@@ -41,10 +41,22 @@ class PoolSpace:
         # The bytes reserved by volume creations and expansions that are in progress, by pool name.
         self._reserved_bytes: dict[str, int] = {}
 
-    def pool_used(self, pool: PoolRecord) -> int:
-        """Return the used bytes of the pool's disks, after replication."""
-        usages = map(self._context.process_usage, self._context.members_of_pool(pool))
-        return sum(used for _capacity, used in usages) // pool.replicas
+    def pool_used(self, pool: PoolRecord) -> int | None:
+        """Return the used bytes of the pool's disks, after replication, or None if none of them has reported.
+
+        A disk that has failed before this MDS became the leader never reports. Its replicas count as being as large as
+        those on the other disks.
+        """
+        context = self._context
+        tables = context.tables
+        # The copysets count too, because those of a metadata pool have no chunks.
+        members = context.members_of_pool(pool)
+        shares = {each: tables.chunks_on[each] + len(tables.copysets_of.get(each, ())) for each in members}
+        known = list(filter(context.is_usage_known, members))
+        if not (known_share := sum(shares[each] for each in known)):
+            return None
+        used = sum(context.process_usage(each)[1] for each in known)
+        return used * sum(shares.values()) // known_share // pool.replicas
 
     def pool_capacity(self, pool: PoolRecord, *, with_offline: bool = False) -> int:
         """Return the usable capacity of the pool in bytes, after replication."""

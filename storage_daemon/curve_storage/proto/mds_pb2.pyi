@@ -1675,6 +1675,7 @@ class ChunkServer(_message.Message):
     admin: Global___AdminState.ValueType
     capacity: _builtins.int
     used: _builtins.int
+    """Unset until it has reported to the present leader."""
     copysets: _builtins.int
     leaders: _builtins.int
     version: _builtins.str
@@ -1704,7 +1705,7 @@ class ChunkServer(_message.Message):
         disk: Global___DiskState.ValueType = ...,
         admin: Global___AdminState.ValueType = ...,
         capacity: _builtins.int = ...,
-        used: _builtins.int = ...,
+        used: _builtins.int | None = ...,
         copysets: _builtins.int = ...,
         leaders: _builtins.int = ...,
         version: _builtins.str = ...,
@@ -1717,11 +1718,13 @@ class ChunkServer(_message.Message):
         process_ids: _abc.Iterable[_builtins.int] | None = ...,
         lost: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_used", b"_used", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "lost", b"lost", "online", b"online", "pool", b"pool", "process_ids", b"process_ids", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used", b"_used", "address", b"address", "admin", b"admin", "capacity", b"capacity", "copysets", b"copysets", "disk", b"disk", "disk_path", b"disk_path", "format_percent", b"format_percent", "id", b"id", "kind", b"kind", "last_heartbeat_ms", b"last_heartbeat_ms", "leaders", b"leaders", "level", b"level", "lost", b"lost", "online", b"online", "pool", b"pool", "process_ids", b"process_ids", "scatter_width", b"scatter_width", "server", b"server", "used", b"used", "uuid", b"uuid", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__used: _TypeAlias = _typing.Literal["used"]  # noqa: Y015
+    _WhichOneofArgType__used: _TypeAlias = _typing.Literal["_used", b"_used"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__used) -> _WhichOneofReturnType__used | None: ...
 
 Global___ChunkServer: _TypeAlias = ChunkServer  # noqa: Y015
 
@@ -2157,6 +2160,7 @@ class Pool(_message.Message):
     """The usable capacity, after replication."""
     allocated: _builtins.int
     used: _builtins.int
+    """After replication. Unset until one of its disks has reported to the present leader."""
     copysets_healthy: _builtins.int
     copysets_crowded: _builtins.int
     """Copysets that span too few zones."""
@@ -2186,7 +2190,7 @@ class Pool(_message.Message):
         scatter_width: _builtins.int = ...,
         capacity: _builtins.int = ...,
         allocated: _builtins.int = ...,
-        used: _builtins.int = ...,
+        used: _builtins.int | None = ...,
         copysets_healthy: _builtins.int = ...,
         copysets_crowded: _builtins.int = ...,
         left: _builtins.int = ...,
@@ -2197,11 +2201,13 @@ class Pool(_message.Message):
         volumes_attached: _builtins.int = ...,
         kind: Global___PoolKind.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_used", b"_used", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used", "volumes", b"volumes", "volumes_attached", b"volumes_attached"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used", b"_used", "allocated", b"allocated", "capacity", b"capacity", "copysets", b"copysets", "copysets_crowded", b"copysets_crowded", "copysets_healthy", b"copysets_healthy", "id", b"id", "kind", b"kind", "largest_volume", b"largest_volume", "left", b"left", "left_with_offline", b"left_with_offline", "name", b"name", "offline", b"offline", "replicas", b"replicas", "scatter_width", b"scatter_width", "used", b"used", "volumes", b"volumes", "volumes_attached", b"volumes_attached"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__used: _TypeAlias = _typing.Literal["used"]  # noqa: Y015
+    _WhichOneofArgType__used: _TypeAlias = _typing.Literal["_used", b"_used"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__used) -> _WhichOneofReturnType__used | None: ...
 
 Global___Pool: _TypeAlias = Pool  # noqa: Y015
 
@@ -3317,8 +3323,6 @@ class StatusReply(_message.Message):
     COPYSETS_HEALTHY_FIELD_NUMBER: _builtins.int
     COPYSETS_AVAILABLE_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
-    CAPACITY_FIELD_NUMBER: _builtins.int
-    USED_FIELD_NUMBER: _builtins.int
     VERSIONS_FIELD_NUMBER: _builtins.int
     OPERATORS_RUNNING_FIELD_NUMBER: _builtins.int
     VOLUME_BYTES_FIELD_NUMBER: _builtins.int
@@ -3338,8 +3342,6 @@ class StatusReply(_message.Message):
     copysets_available: _builtins.int
     """Copysets that have a leader and a quorum."""
     volumes: _builtins.int
-    capacity: _builtins.int
-    used: _builtins.int
     operators_running: _builtins.int
     volume_bytes: _builtins.int
     metaservers: _builtins.int
@@ -3377,8 +3379,6 @@ class StatusReply(_message.Message):
         copysets_healthy: _builtins.int = ...,
         copysets_available: _builtins.int = ...,
         volumes: _builtins.int = ...,
-        capacity: _builtins.int = ...,
-        used: _builtins.int = ...,
         versions: _abc.Iterable[_builtins.str] | None = ...,
         operators_running: _builtins.int = ...,
         volume_bytes: _builtins.int = ...,
@@ -3391,7 +3391,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "io", b"io"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "chunkservers", b"chunkservers", "chunkservers_online", b"chunkservers_online", "cluster_id", b"cluster_id", "copysets", b"copysets", "copysets_available", b"copysets_available", "copysets_healthy", b"copysets_healthy", "feature_level", b"feature_level", "health", b"health", "io", b"io", "mds", b"mds", "mds_version", b"mds_version", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "notices", b"notices", "operators_running", b"operators_running", "pools", b"pools", "reasons", b"reasons", "used", b"used", "versions", b"versions", "volume_bytes", b"volume_bytes", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "chunkservers_online", b"chunkservers_online", "cluster_id", b"cluster_id", "copysets", b"copysets", "copysets_available", b"copysets_available", "copysets_healthy", b"copysets_healthy", "feature_level", b"feature_level", "health", b"health", "io", b"io", "mds", b"mds", "mds_version", b"mds_version", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "notices", b"notices", "operators_running", b"operators_running", "pools", b"pools", "reasons", b"reasons", "versions", b"versions", "volume_bytes", b"volume_bytes", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -171,7 +171,7 @@ async def test_status_shows_health_and_reasons(mds: tuple[FakeMds, Path]) -> Non
 
 async def test_status_labels_capacity_as_after_replication(mds: tuple[FakeMds, Path]) -> None:
     _code, out, _err = await curve(mds[1], "status")
-    assert "used, after replication" in out and "all replicas counted" not in out
+    assert "CAPACITY" in out and "USED" in out and "all replicas counted" not in out
 
 
 async def test_feature_level_is_shown_and_raised(mds: tuple[FakeMds, Path]) -> None:

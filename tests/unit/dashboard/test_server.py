@@ -326,10 +326,12 @@ async def test_only_an_administrator_restores_a_deleted_claim_and_only_from_its_
 
 
 async def test_claims_are_searched_sorted_and_paginated(dashboard: Dashboard) -> None:
-    dashboard.state.volumes += [Volume(path=f"/many{n}", size=n) for n in range(PAGE_SIZE + 2)]
+    dashboard.state.volumes += [
+        Volume(path=f"/{n}", namespace="shop", claim=f"many{n}", size=n) for n in range(PAGE_SIZE + 2)
+    ]
     await dashboard.refresh()
     found = await dashboard.json("admin", "claims", q="MANY", sort="size", page="2")
-    assert [row["name"] for row in found["claims"]["rows"]] == ["/many1", "/many0"]
+    assert [row["name"] for row in found["claims"]["rows"]] == ["shop/many1", "shop/many0"]
     for path in ("/claims?sort=x", "/claims?page=x", "/?range=x", "/impact?target=x"):
         assert (await dashboard.get("admin", path))[0] == 400, path
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from curve_storage.cli.output import message_to_dict
+from curve_storage.mds.api import convert
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.records import SegmentRecord, pack_ids
 from curve_storage.mds.view.builder import PENDING
@@ -71,6 +73,21 @@ async def test_new_leader_omits_figures_that_need_reports(pooled: Any) -> None:
         disk.used = 5 * GiB
     await pooled.beats(2)
     assert read(pooled, "curve_pool_used_bytes", "pool") == {"default": 5 * GiB}
+
+
+async def test_disk_that_failed_before_the_election_does_not_lower_the_used_space(pooled: Any) -> None:
+    # The times of heartbeats must be after 1970.
+    pooled.clock.ahead = 2e9
+    for disk in pooled.disks:
+        disk.used = 6 * GiB
+    await pooled.beats(1)
+    pooled.lose(pooled.disks[0])
+    term = await pooled.lead()
+    assert not convert.pools(term)[0].HasField("used")
+    await pooled.beats(12)
+    assert convert.pools(term)[0].used == 6 * GiB
+    listed = [message_to_dict(convert.chunkserver(term.context, each)) for each in term.context.tables.disks()]
+    assert [each["used"] for each in listed] == [None, 6 * GiB, 6 * GiB]
 
 
 async def test_remaining_rebuild_bytes_fall_to_zero_during_drain(cluster: Any) -> None:

@@ -299,7 +299,6 @@ class World:
         )
         if pool:
             one = PoolView("default", 3, 24, 24, 3 << 40, 1 << 40)
-            view = replace(view, capacity=one.capacity, used=one.used)
             view = replace(view, pools=(one,), copysets=24, copysets_healthy=24, copysets_available=24)
         self.mds = replace(view, **more)
 

@@ -96,7 +96,7 @@ def test_conditions_are_a_list_map_and_printer_columns_refer_to_existing_fields(
     version = crd.definition()["spec"]["versions"][0]
     assert version["subresources"] == {"status": {}}
     columns = {column["name"]: column["jsonPath"] for column in version["additionalPrinterColumns"]}
-    assert set(columns) >= {"Phase", "Health", "Ready", "Capacity", "Used", "Version", "Age"}
+    assert set(columns) >= {"Phase", "Health", "Ready", "Pools", "Version", "Age"}
     for path in columns.values():
         node = schema()["properties"] if path.startswith(".status") else None
         for part in path.strip(".").split(".") if node else ():

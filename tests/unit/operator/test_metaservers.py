@@ -161,7 +161,7 @@ class TestStart:
         status = files.status()
         assert (status.health, status.ready, status.meta_pool_created) == ("Healthy", "13/13", True)
         assert [item.state for item in status.metaservers] == ["Ready"] * 3
-        assert status.capacity.total == "3 TiB", "metadata are no room for volumes"
+        assert status.pool_usage == "default: 1 TiB of 3 TiB", "metadata are no room for volumes"
         assert not files.step().actions
 
 

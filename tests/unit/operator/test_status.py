@@ -18,7 +18,7 @@ def test_healthy_cluster_status_reports_readiness_capacity_and_endpoints(world: 
     world.settle()
     status = world.status()
     assert (status.phase, status.health, status.ready) == ("Ready", "Healthy", "10/10")
-    assert status.capacity.total == "3 TiB" and status.capacity.used == "1 TiB"
+    assert status.pool_usage == "default: 1 TiB of 3 TiB"
     assert status.mds_leader == "demo-mds-0" and status.version == "1.2.3" and status.cluster_id == "c-1"
     assert [disk.state for disk in status.disks] == ["Ready"] * 3
     assert status.endpoints.client_config_map == "demo-client"
@@ -68,7 +68,7 @@ def test_health_follows_mds_report_and_is_unavailable_without_mds(world: Any) ->
     world.step()
     assert world.status().health == "Unavailable"
     assert "connection refused" in world.status().message
-    assert world.status().capacity.total == "3 TiB", "what was known stays"
+    assert world.status().pool_usage == "default: 1 TiB of 3 TiB", "what was known stays"
     assert world.status().pool_created
 
 

@@ -14,7 +14,6 @@ from dataclasses import replace
 from datetime import datetime
 
 from curve_operator.api.cluster_status import (
-    Capacity,
     ClusterStatus,
     Condition,
     CopysetCount,
@@ -36,7 +35,7 @@ from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.observed import ObservedCluster, PoolView
 from curve_operator.model.placement import ClusterLayout
 from curve_operator.model.settings import ClusterSettings
-from curve_operator.names import META_POOL
+from curve_operator.names import META_POOL, abbreviate
 from curve_operator.status.publisher import merge_conditions
 from curve_storage.model.pool_names import DEFAULT_POOL, split_pool_name
 from curve_storage.units import format_size
@@ -108,7 +107,7 @@ def build_status(
         ],
         etcd_outage=_etcd_outage(context, membership),
         copysets=CopysetCount(total=mds.copysets, healthy=mds.copysets_healthy, available=mds.copysets_available),
-        capacity=_capacity(observed),
+        pool_usage=_describe_usage(_pools(observed)),
         pools=_pools(observed),
         volumes=mds.volumes if mds.known else before.volumes,
         store_volumes=len(observed.store_volumes) if mds.known else before.store_volumes,
@@ -184,25 +183,17 @@ def _pools(observed: ObservedCluster) -> list[PoolStatus]:
             copysets=sum(item.copysets for item in items),
             copysets_healthy=sum(item.copysets_healthy for item in items),
             capacity=format_size(sum(item.capacity for item in items)),
-            used=format_size(sum(item.used for item in items)),
+            used=format_size(sum(item.used for item in items))
+            if all(item.is_used_known for item in items)
+            else "unknown",
         )
         for name, items in groups.items()
     ]
 
 
-def _capacity(observed: ObservedCluster) -> Capacity:
-    mds = observed.mds
-    if not mds.known:
-        return observed.status.capacity
-    usable = mds.capacity
-    used = mds.used
-    return Capacity(
-        total_bytes=usable,
-        used_bytes=used,
-        volume_bytes=mds.volume_bytes,
-        total=format_size(usable),
-        used=format_size(used),
-    )
+def _describe_usage(pools: list[PoolStatus]) -> str:
+    """Return a text such as "default: 1 TiB of 3 TiB". There is no sum, because a PVC can use only its own pool."""
+    return abbreviate([f"{each.name}: {each.used} of {each.capacity}" for each in pools if each.name != META_POOL])
 
 
 def _count_filesystems_in_use(observed: ObservedCluster) -> int:

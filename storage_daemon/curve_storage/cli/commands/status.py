@@ -35,6 +35,7 @@ from curve_storage.units import format_size, format_time
 
 _SERVICE_SECONDS = 2.0
 # COPYSETS is healthy/all. ALLOCATED is the size of the segments that volumes have, whether written or not.
+# All sizes are after replication.
 POOL_COLUMNS = (
     Column("POOL", lambda r: r["name"]),
     Column("ID", lambda r: str(r["id"]), right=True),
@@ -42,9 +43,13 @@ POOL_COLUMNS = (
     Column("REPLICAS", lambda r: str(r["replicas"]), right=True),
     Column("COPYSETS", lambda r: f"{r['copysets_healthy']}/{r['copysets']}", right=True),
     Column("CAPACITY", lambda r: size(r["capacity"]), right=True),
-    Column("ALLOCATED", lambda r: f"{size(r['allocated'])} ({percent(r['allocated'], r['capacity'])})", right=True),
-    Column("USED", lambda r: f"{size(r['used'])} ({percent(r['used'], r['capacity'])})", right=True),
+    Column("ALLOCATED", lambda r: _share(r, "allocated"), right=True),
+    Column("USED", lambda r: size(None) if r["used"] is None else _share(r, "used"), right=True),
 )
+
+
+def _share(pool: dict[str, Any], key: str) -> str:
+    return f"{size(pool[key])} ({percent(pool[key], pool['capacity'])})"
 
 
 def status(
@@ -138,7 +143,8 @@ def _merge_local_pools(pools: list[dict[str, Any]]) -> list[dict[str, Any]]:
             rows.append(group[0])
             continue
         keys = "copysets", "copysets_healthy", "capacity", "allocated", "used"
-        sums = {key: sum(each[key] for each in group) for key in keys}
+        values = {key: [each[key] for each in group] for key in keys}
+        sums = {key: None if None in parts else sum(parts) for key, parts in values.items()}
         rows.append({**group[0], **sums, "name": f"{name} ({len(group)} nodes)", "id": "-"})
     return rows
 
@@ -173,7 +179,6 @@ def render_status(data: dict[str, Any]) -> Group:
     facts.add_row(
         "volumes", f"{data['volumes']} with a total size of {size(data['volume_bytes'])}" if data["volumes"] else "none"
     )
-    facts.add_row("disks", f"{size(data['used'])} of {size(data['capacity'])} used, after replication")
     io = data["io"]
     facts.add_row("volume reads", f"{io['read_iops']} IOPS, {format_size(io['read_bytes_per_second'])}/s")
     facts.add_row("volume writes", f"{io['write_iops']} IOPS, {format_size(io['write_bytes_per_second'])}/s")

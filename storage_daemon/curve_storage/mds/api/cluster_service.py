@@ -259,7 +259,6 @@ class AdminService(Service, rpc.AdminServicer):
         meta = [c for c in in_use if c.kind == pb.POOL_KIND_META]
         block_online = [c for c in block if c.online == pb.ONLINE_STATE_ONLINE]
         pools = convert.pools(term)
-        block_pools = [p for p in pools if p.kind == pb.POOL_KIND_BLOCK]
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
         # The operator refuses to delete a cluster that has volumes, and snapshots need the same protection.
         kept_for_snapshots = sum(mds_context.tables.count_snapshots(e.id) > 0 for e in mds_context.tables.trashed())
@@ -277,8 +276,6 @@ class AdminService(Service, rpc.AdminServicer):
             copysets_healthy=counts.healthy,
             copysets_available=counts.available,
             volumes=len(volumes) + kept_for_snapshots,
-            capacity=sum(p.capacity for p in block_pools),
-            used=sum(p.used for p in block_pools),
             versions=sorted({c.version for c in in_use if c.version}),
             operators_running=len(mds_context.operations.running),
             volume_bytes=sum(mds_context.tables.live_bytes.values()),

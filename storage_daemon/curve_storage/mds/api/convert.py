@@ -195,7 +195,7 @@ def chunkserver(context: MdsContext, processes: Sequence[ChunkServerRecord]) -> 
         disk=cast("pb.DiskState.ValueType", condition.state.value),
         admin=cast("pb.AdminState.ValueType", record.admin),
         capacity=capacity,
-        used=used,
+        used=used if all(context.is_usage_known(each.id) for each in processes) else None,
         copysets=sum(len(context.tables.copysets_of.get(each.id, ())) for each in processes),
         leaders=sum(len(each.leads) for each in reports),
         version=record.version,
