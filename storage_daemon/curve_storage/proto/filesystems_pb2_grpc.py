@@ -111,6 +111,11 @@ class FilesystemsStub:
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.MountRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Access.FromString,
                 _registered_method=True)
+        self.ListNodeMounts = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ListNodeMounts',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.NodeRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.MountList.FromString,
+                _registered_method=True)
         self.ReleaseMount = channel.unary_unary(
                 '/curve.filesystems.v1.Filesystems/ReleaseMount',
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.ReleaseRequest.SerializeToString,
@@ -228,6 +233,13 @@ class FilesystemsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListNodeMounts(self, request, context):
+        """Those of all file systems.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReleaseMount(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -324,6 +336,11 @@ def add_FilesystemsServicer_to_server(servicer, server):
                     servicer.OpenMount,
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.MountRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Access.SerializeToString,
+            ),
+            'ListNodeMounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListNodeMounts,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.NodeRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.MountList.SerializeToString,
             ),
             'ReleaseMount': grpc.unary_unary_rpc_method_handler(
                     servicer.ReleaseMount,
@@ -748,6 +765,33 @@ class Filesystems:
             '/curve.filesystems.v1.Filesystems/OpenMount',
             curve__storage_dot_proto_dot_filesystems__pb2.MountRequest.SerializeToString,
             curve__storage_dot_proto_dot_filesystems__pb2.Access.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListNodeMounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/ListNodeMounts',
+            curve__storage_dot_proto_dot_filesystems__pb2.NodeRequest.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.MountList.FromString,
             options,
             channel_credentials,
             insecure,

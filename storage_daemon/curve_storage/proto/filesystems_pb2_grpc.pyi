@@ -57,6 +57,8 @@ class FilesystemsStub:
     Administer: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]
     Publish: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.PublishRequest, _filesystems_pb2.Filesystem]
     OpenMount: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.MountRequest, _filesystems_pb2.Access]
+    ListNodeMounts: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NodeRequest, _filesystems_pb2.MountList]
+    """Those of all file systems."""
     ReleaseMount: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.ReleaseRequest, _filesystems_pb2.Empty]
     ReportRefusal: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.Refusal, _filesystems_pb2.Empty]
     ListRefusals: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.Refusals]
@@ -89,6 +91,8 @@ class FilesystemsAsyncStub(FilesystemsStub):
     Administer: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
     Publish: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.PublishRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     OpenMount: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.MountRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
+    ListNodeMounts: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NodeRequest, _filesystems_pb2.MountList]  # type: ignore[assignment]
+    """Those of all file systems."""
     ReleaseMount: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.ReleaseRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
     ReportRefusal: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.Refusal, _filesystems_pb2.Empty]  # type: ignore[assignment]
     ListRefusals: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.Empty, _filesystems_pb2.Refusals]  # type: ignore[assignment]
@@ -208,6 +212,14 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
         request: _filesystems_pb2.MountRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Access, _abc.Awaitable[_filesystems_pb2.Access]]: ...
+
+    @_abc_1.abstractmethod
+    def ListNodeMounts(
+        self,
+        request: _filesystems_pb2.NodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.MountList, _abc.Awaitable[_filesystems_pb2.MountList]]:
+        """Those of all file systems."""
 
     @_abc_1.abstractmethod
     def ReleaseMount(

@@ -48,7 +48,7 @@ ROUTINE: Final = frozenset(
         # The leader logs the relayed call itself.
         *_methods("mds.v1.Relay", "Call"),
         *_methods("snapshots.v1.Snapshots", "CheckReady Get List Open PollFlushes FinishFlush"),
-        *_methods("filesystems.v1.Filesystems", "Get List Administer OpenMount ReleaseMount"),
+        *_methods("filesystems.v1.Filesystems", "Get List Administer OpenMount ListNodeMounts ReleaseMount"),
         *_methods("filesystems.v1.Filesystems", "ReportRefusal ListRefusals"),
         *_methods("metadata.v1.Metadata", "GetState Stage"),
         *_methods("backups.v1.BackupLocator", "Locate"),

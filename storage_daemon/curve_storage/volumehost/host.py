@@ -33,6 +33,7 @@ from curve_storage.volumehost.block.attachment import Attachment, AttachmentCont
 from curve_storage.volumehost.block.broken_volumes import BrokenVolumeMonitor
 from curve_storage.volumehost.block.cache_flush import CacheFlusher
 from curve_storage.volumehost.config import VolumeHostConfig
+from curve_storage.volumehost.fs.forgotten_mounts import release_forgotten_mounts
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.registry import MountRegistry
 from curve_storage.volumehost.ipc.client import KeeperClient
@@ -82,6 +83,7 @@ class VolumeHost:
         self._flusher = CacheFlusher(self._context.machine_id, self.attachments, self._mds_client)
         self._broken_volumes = BrokenVolumeMonitor(config.node, self.attachments, self._mds_client)
         self._keeper_check: asyncio.Task[None] | None = None
+        self._mount_cleanup = TaskSet()
         self._running = TaskSet(ignore_exception)
         self._removals: dict[Attachment, asyncio.Task[None]] = {}
 
@@ -116,6 +118,7 @@ class VolumeHost:
         # A volume whose state is unreadable may still be in use, so its mount and device must not count as orphans.
         await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
         await self.mounts.start()
+        self._mount_cleanup.spawn(release_forgotten_mounts(self.config, self._mds_client))
         if self.attachments:
             self._context.spare.start()
         self._flusher.ensure_polling()
@@ -217,6 +220,7 @@ class VolumeHost:
             await asyncio.wait(list(self._running), timeout=5.0)
         for removal in self._removals.values():
             removal.cancel()
+        self._mount_cleanup.cancel()
         self._flusher.stop()
         self._broken_volumes.stop()
         for attachment in self.attachments.values():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import random
+import shutil
 import signal
 import struct
 import subprocess
@@ -90,6 +91,24 @@ def test_lost_mount_keeps_synced_writes_and_frees_the_rest(files: FsPlayground, 
     until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1)
     assert (mounted.other / "file").read_bytes() == DATA
     files.curve("fs", "fsck", mounted.name, "--data")
+
+
+def test_erased_node_releases_its_earlier_mount_and_its_locks(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    pid = files.data_process(mounted.one)
+    directory = folder_of(files, mounted.one)
+    with unclosed(mounted.one / "lock") as (file,):
+        fcntl.flock(file, fcntl.LOCK_EX)
+        os.fsync(file)
+        assert files.data("fs", "locks", mounted.name, "/lock")
+        lose_mount(files, pid)
+    subprocess.run(["umount", "--lazy", mounted.one], check=True)
+    shutil.rmtree(directory)
+    files.heal()
+    until(lambda: len(files.data("fs", "mounts", mounted.name)) == 1, 120)
+    with (mounted.other / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock.write("the other mount still works")
+    mount(files, mounted.name, mounted.one)
 
 
 @pytest.fixture

@@ -140,7 +140,7 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "ListChunkServers ListCopysets",
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment GetCopysets "
         "AcquireVolume Filesystems/Get OpenMount ReleaseMount PollFlushes FinishFlush ReportBrokenVolumes Fetch "
-        "ReportRefusal",
+        "ReportRefusal ListNodeMounts",
         "chunkserver": "RegisterChunkServer Report GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment Fetch",
     }
@@ -266,6 +266,7 @@ async def filesystems(clients: dict[str, MdsClient]) -> None:
     assert (await a.OpenMount(mount(1, "a"))).store_options["secret_access_key"] == "s"
     seen = await a.Get(name)
     assert [each.id for each in seen.mounts] == [1] and not seen.nodes
+    assert [each.id for each in (await a.ListNodeMounts(files.NodeRequest(node="a"))).mounts] == [1]
     for call in (
         b.OpenMount(mount(2, "b")),
         b.OpenMount(mount(2, "a")),
@@ -273,6 +274,7 @@ async def filesystems(clients: dict[str, MdsClient]) -> None:
         b.OpenMount(mount(1, "b", again=True)),
         b.OpenMount(mount(1, "a")),
         b.ReleaseMount(files.ReleaseRequest(mount_id=1)),
+        b.ListNodeMounts(files.NodeRequest(node="a")),
     ):
         assert await refusal(call) is PermissionDenied
     await admin.Publish(files.PublishRequest(name="f", remove=["a"]))

@@ -171,3 +171,16 @@ async def test_node_reports_only_its_own_volumes_as_broken_and_must_repeat_that(
     assert broken.current() == [("n1", own, "read-only")]
     await pooled.beats(2)
     assert not broken.current()
+
+
+async def test_mount_is_silent_although_another_mount_of_its_node_is_not(pooled: Cluster) -> None:
+    mounts = [MountRecord(id=number, filesystem=9, node="n1", path="/mnt") for number in (7, 8)]
+    await pooled.term.context.state.commit(*mounts)
+    liveness = (await pooled.lead()).node_liveness
+    await pooled.beats(40)
+    liveness.record_mount_contact(mounts[1])
+    assert liveness.holdings()["n1"].silent == liveness.mount_silence(mounts[1]) == 0
+    assert liveness.mount_silence(mounts[0]) > 30
+    liveness.extend_deadlines(30)
+    assert 0 < liveness.mount_silence(mounts[0]) <= 10
+    assert (await pooled.lead()).node_liveness.mount_silence(mounts[0]) < 10

@@ -57,7 +57,7 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Admin", _NODES, "ReportBrokenVolumes"),
     # The leader authorizes the relayed call itself.
     **_rules("mds.v1.Relay", _DAEMONS | _VIEWERS, "Call"),
-    **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount ReportRefusal"),
+    **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ListNodeMounts ReleaseMount ReportRefusal"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "ListRefusals"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "ReservePartitions ActivatePartitions SetStoreTable"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "Create FinishCreation CancelCreation Delete FinishDeletion"),

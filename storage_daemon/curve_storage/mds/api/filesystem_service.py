@@ -20,7 +20,26 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc
 
 
-def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[str, ...] = ()) -> pb.Filesystem:
+def _mounts_to_proto(term: LeaderTerm, mounts: list[MountRecord]) -> list[pb.Mount]:
+    return [
+        pb.Mount(
+            id=each.id,
+            node=each.node,
+            path=each.path,
+            read_only=each.read_only,
+            mounted_ms=each.mounted_ms,
+            silent_ms=int(1000 * term.node_liveness.mount_silence(each)),
+        )
+        for each in mounts
+    ]
+
+
+def _describe(term: LeaderTerm, record: FilesystemRecord) -> pb.Filesystem:
+    """Return a file system with all its mounts and the nodes that may mount it."""
+    return _to_proto(record, _mounts_to_proto(term, term.filesystems.mounts(record.id)), record.nodes)
+
+
+def _to_proto(record: FilesystemRecord, mounts: list[pb.Mount], nodes: tuple[str, ...] = ()) -> pb.Filesystem:
     partitions = [
         pb.Partition(number=number, pool_id=pool, copyset_id=copyset)
         for number, (pool, copyset) in enumerate(record.partitions)
@@ -41,9 +60,7 @@ def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[
         is_rotating_key=bool(record.data_key and record.data_key.previous),
         partitions=partitions[:active],
         pending_partitions=partitions[active:],
-        mounts=[
-            pb.Mount(id=m.id, node=m.node, path=m.path, read_only=m.read_only, mounted_ms=m.mounted_ms) for m in mounts
-        ],
+        mounts=mounts,
     )
 
 
@@ -127,26 +144,26 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         return pb.Empty()
 
     async def Get(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Filesystem:
-        known = (await self._confirmed_term(context)).filesystems
-        record = known.find(request.name)
+        term = await self._confirmed_term(context)
+        record = term.filesystems.find(request.name)
         # A node sees only its own mounts. Without any, it must be one that may mount the file system.
         if node := calling_node():
-            own = [each for each in known.mounts(record.id) if each.node == node]
+            own = [each for each in term.filesystems.mounts(record.id) if each.node == node]
             if not own:
                 check_published(record, node)
-            return _to_proto(record, own)
-        return _to_proto(record, known.mounts(record.id), record.nodes)
+            return _to_proto(record, _mounts_to_proto(term, own))
+        return _describe(term, record)
 
     async def Publish(self, request: pb.PublishRequest, context: Context[Any, Any]) -> pb.Filesystem:
         term = await self._confirmed_term(context)
         record = await term.run(term.filesystems.publish(request.name, request.add, request.remove))
-        return _to_proto(record, term.filesystems.mounts(record.id), record.nodes)
+        return _describe(term, record)
 
     async def List(self, request: pb.ListRequest, context: Context[Any, Any]) -> pb.ListReply:
         term = await self._confirmed_term(context)
         records = sorted(term.context.tables.filesystems.values(), key=lambda record: record.name)
         return pb.ListReply(
-            filesystems=[_to_proto(each, term.filesystems.mounts(each.id), each.nodes) for each in records]
+            filesystems=[_describe(term, each) for each in records]
         )
 
     async def Administer(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:
@@ -163,11 +180,17 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
             term = await self._confirmed_term(context)
         work = term.mounts.open(request.name, request.mount, again=request.again, node=calling_node())
         record, mount = await term.run(work)
-        term.node_liveness.record_contact(mount.node)
+        term.node_liveness.record_mount_contact(mount)
         return build_access(term, record, mount, with_key=True)
 
+    async def ListNodeMounts(self, request: pb.NodeRequest, context: Context[Any, Any]) -> pb.MountList:
+        term = await self._term_for_client(context)
+        return pb.MountList(mounts=_mounts_to_proto(term, term.mounts.list_on_node(request.node, calling_node())))
+
     async def ReleaseMount(self, request: pb.ReleaseRequest, context: Context[Any, Any]) -> pb.Empty:
-        await self._run(context, lambda term: term.mounts.release(request.mount_id, calling_node()))
+        term = await self._confirmed_term(context)
+        await term.run(term.mounts.release(request.mount_id, calling_node()))
+        term.node_liveness.forget_mount(request.mount_id)
         return pb.Empty()
 
     async def ReportRefusal(self, request: pb.Refusal, context: Context[Any, Any]) -> pb.Empty:

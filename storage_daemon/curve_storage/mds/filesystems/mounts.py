@@ -121,6 +121,11 @@ class Mounts:
         await self._context.state.commit(mount)
         return mount
 
+    def list_on_node(self, node: str, caller: str = "") -> list[MountRecord]:
+        """Return the mounts of a node. Raises PermissionDenied if `caller` is another node."""
+        _check_mount_owner(node, caller)
+        return [each for each in self._context.tables.mounts.values() if node and each.node == node]
+
     async def release(self, mount_id: int, node: str = "") -> None:
         async with self._filesystems.lock:
             if (mount := self._context.tables.mounts.get(mount_id)) is not None:

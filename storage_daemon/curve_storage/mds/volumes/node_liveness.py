@@ -42,9 +42,11 @@ class NodeLiveness:
         self._sessions = sessions
         self._attachments = attachments
         self._last_seen: dict[str, float] = {}
+        self._mount_last_seen: dict[int, float] = {}
 
     def start(self) -> None:
-        """Count the silence of every node from now."""
+        """Count the silence of every node and mount from now."""
+        self._mount_last_seen = dict.fromkeys(self._context.tables.mounts, self._context.clock.monotonic())
         self._last_seen.clear()
         # This enters every node that holds something into `_last_seen`, with the current time.
         self.holdings()
@@ -53,10 +55,23 @@ class NodeLiveness:
         """Do not count the last `seconds` as time without contact from nodes: this MDS was rejecting requests."""
         now = self._context.clock.monotonic()
         self._last_seen = {node: min(now, last_seen + seconds) for node, last_seen in self._last_seen.items()}
+        self._mount_last_seen = {mount: min(now, seen + seconds) for mount, seen in self._mount_last_seen.items()}
 
     def record_contact(self, node: str) -> None:
         if node:
             self._last_seen[node] = self._context.clock.monotonic()
+
+    def record_mount_contact(self, mount: MountRecord) -> None:
+        self._mount_last_seen[mount.id] = self._context.clock.monotonic()
+        self.record_contact(mount.node)
+
+    def forget_mount(self, mount_id: int) -> None:
+        self._mount_last_seen.pop(mount_id, None)
+
+    def mount_silence(self, mount: MountRecord) -> float:
+        """Return the seconds since a mount last contacted this MDS. Its node may be alive although the mount is not."""
+        now = self._context.clock.monotonic()
+        return now - self._mount_last_seen.setdefault(mount.id, now)
 
     def record_session_contact(self, entry: EntryRecord, session: SessionRecord, shared_node: str = "") -> None:
         """Count a session refresh as a sign that the volume's node is alive.
