@@ -48,8 +48,10 @@ def check_unused(cluster: CurveCluster) -> None:
     volumes = max(status.volumes - status.store_volumes, 0)
     filesystems = status.filesystems_in_use
     if volumes or filesystems:
+        blockers = f" ({status.deletion_blockers})" if status.deletion_blockers else ""
         raise FailedPrecondition(
-            f"cannot delete CurveCluster {name}: it has {volumes} volume(s) and {filesystems} file system(s) in use",
+            f"cannot delete CurveCluster {name}: it has {volumes} volume(s) and {filesystems} file system(s) in use"
+            f"{blockers}",
             todo=f"Delete their PVCs first, or lose them: kubectl annotate curvecluster {shell_word(name)} "
             f"-n {shell_word(cluster.namespace)} {names.ANNOTATION_CONFIRM}={shell_word(name)}",
         )

@@ -1485,6 +1485,9 @@ spec:
               filesystemsInUse:
                 description: Number of file systems that block the cluster's deletion
                 type: integer
+              deletionBlockers:
+                description: Names of the volumes and file systems that block the cluster's deletion
+                type: string
               clusterId:
                 description: ID of the cluster, once the MDS has reported it
                 type: string

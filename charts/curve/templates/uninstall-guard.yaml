@@ -51,6 +51,9 @@ metadata:
     expression: params.?status.?volumes.orValue(0) - params.?status.?storeVolumes.orValue(0)
   - name: filesystems
     expression: params.?status.?filesystemsInUse.orValue(0)
+  - name: blockers
+    expression: >-
+      params.?status.?deletionBlockers.orValue('') == '' ? '' : ' (' + string(params.status.deletionBlockers) + ')'
   - name: confirmed
     expression: >-
       params.spec.?cleanupConfirm.orValue('') == 'Confirm'
@@ -62,7 +65,8 @@ metadata:
     message: the cluster has volumes or file systems that are in use
     messageExpression: >-
       'cannot uninstall {{ .Release.Name }}: CurveCluster {{ $cluster }} has ' + string(variables.volumes)
-      + ' volume(s) and ' + string(variables.filesystems) + ' file system(s) in use. Delete their PVCs and wait 30 seconds,'
+      + ' volume(s) and ' + string(variables.filesystems) + ' file system(s) in use' + variables.blockers
+      + '. Delete them or their PVCs and wait 30 seconds,'
       + ' or lose them: kubectl annotate curvecluster {{ $cluster }} -n {{ .Release.Namespace }}'
       + ' operator.curve.io/confirm-deletion={{ $cluster }}'
 {{- end }}

@@ -148,6 +148,9 @@ class ClusterStatus(ApiModel):
     )
     filesystems: int = 0
     filesystems_in_use: int = Field(default=0, description="Number of file systems that block the cluster's deletion")
+    deletion_blockers: str = Field(
+        default="", description="Names of the volumes and file systems that block the cluster's deletion"
+    )
     cluster_id: str = Field(default="", description="ID of the cluster, once the MDS has reported it")
     pool_created: bool = Field(
         default=False, description="Whether the default pool has been created, so that volumes may exist"

@@ -24,7 +24,6 @@ from curve_storage.startup.config import TlsFiles
 
 TIMEOUT = 5.0
 POOL_TIMEOUT = 60.0
-MAX_VOLUME_NAMES = 6
 MAX_LOCAL_REASONS = 6
 
 _DISK_STATES = {
@@ -82,12 +81,11 @@ def describe_error(error: CurveError) -> str:
     return str(error).removesuffix(f". {error.todo}") if error.retryable else str(error)
 
 
-async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
+async def fetch_mds_view(client: MdsClient, *, volumes: bool = True) -> MdsView:
     """Query the MDS and return its status. Failures are reported in the result's `error` field.
 
     Args:
         client: The connection to the MDS.
-        want_names: Also list some volume paths, to show what blocks a deletion.
         volumes: False for a cluster without block storage, for which a missing pool is not a health problem.
     """
     try:
@@ -99,12 +97,6 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
             # The MDS's list of disks is outdated or is still being restored, so nothing may be planned from it.
             if reason.code in ("metadata_restoring", "metadata_outdated"):
                 return MdsView(error=reason.message)
-        paths: tuple[str, ...] = ()
-        if want_names and status.volumes:
-            listing = await client.namespace.ListDirectory(
-                pb.ListDirectoryRequest(path="/", recursive=True), timeout=TIMEOUT
-            )
-            paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:MAX_VOLUME_NAMES]
         filesystems: tuple[str, ...] = ()
         # These are the paths of the volumes on which object servers keep file contents. They have a label for that.
         stores: tuple[str, ...] = ()
@@ -117,7 +109,7 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
                 stores = tuple(entry.path for entry in entries if VOLUME_LABEL in entry.labels)
     except CurveError as error:
         return MdsView(error=describe_error(error))
-    found = replace(view(status, servers, paths), filesystems=filesystems, store_volumes=stores)
+    found = replace(view(status, servers), filesystems=filesystems, store_volumes=stores)
     if volumes:
         return found
     reasons = tuple(reason.message for reason in status.reasons if reason.code != "no_pool")
@@ -133,7 +125,7 @@ def _reasons(status: pb.StatusReply) -> tuple[str, ...]:
     return (*(reason.message for reason in status.reasons if reason.pool_id not in pools), *local)
 
 
-def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple[str, ...] = ()) -> MdsView:
+def view(status: pb.StatusReply, servers: pb.ListChunkServersReply) -> MdsView:
     """Convert the MDS's status reply and list of chunkservers to the operator's summary of the cluster."""
     return MdsView(
         cluster_id=status.cluster_id,
@@ -183,7 +175,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
         copysets_healthy=status.copysets_healthy,
         copysets_available=status.copysets_available,
         volumes=status.volumes,
-        volume_names=paths,
+        volume_names=tuple(status.volume_names),
         versions=tuple(status.versions),
         lost=any(reason.code == "metadata_lost" for reason in status.reasons),
         level=status.feature_level.level,

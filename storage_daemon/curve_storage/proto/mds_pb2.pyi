@@ -3332,6 +3332,7 @@ class StatusReply(_message.Message):
     MDS_VERSION_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
     IO_FIELD_NUMBER: _builtins.int
+    VOLUME_NAMES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     health: _builtins.str
     """"healthy" | "degraded" | "unavailable" """
@@ -3365,6 +3366,10 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def io(self) -> Global___IoRates: ...
+    @_builtins.property
+    def volume_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A few of `volumes`, for messages. Those of object stores come last."""
+
     def __init__(
         self,
         *,
@@ -3388,10 +3393,11 @@ class StatusReply(_message.Message):
         mds_version: _builtins.str = ...,
         notices: _abc.Iterable[Global___Reason] | None = ...,
         io: Global___IoRates | None = ...,
+        volume_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "io", b"io"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "chunkservers_online", b"chunkservers_online", "cluster_id", b"cluster_id", "copysets", b"copysets", "copysets_available", b"copysets_available", "copysets_healthy", b"copysets_healthy", "feature_level", b"feature_level", "health", b"health", "io", b"io", "mds", b"mds", "mds_version", b"mds_version", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "notices", b"notices", "operators_running", b"operators_running", "pools", b"pools", "reasons", b"reasons", "versions", b"versions", "volume_bytes", b"volume_bytes", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "chunkservers_online", b"chunkservers_online", "cluster_id", b"cluster_id", "copysets", b"copysets", "copysets_available", b"copysets_available", "copysets_healthy", b"copysets_healthy", "feature_level", b"feature_level", "health", b"health", "io", b"io", "mds", b"mds", "mds_version", b"mds_version", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "notices", b"notices", "operators_running", b"operators_running", "pools", b"pools", "reasons", b"reasons", "versions", b"versions", "volume_bytes", b"volume_bytes", "volume_names", b"volume_names", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3404,22 +3410,26 @@ class FeatureLevel(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
+    IS_BLOCKED_FIELD_NUMBER: _builtins.int
     level: _builtins.int
     """The current level. It never decreases."""
     next: _builtins.int
     """The level that is possible once all daemons support it, or 0 if there is none."""
     note: _builtins.str
     """What the next level is waiting for. Empty if `next` is 0."""
+    is_blocked: _builtins.bool
+    """Whether a daemon does not support `next`."""
     def __init__(
         self,
         *,
         level: _builtins.int = ...,
         next: _builtins.int = ...,
         note: _builtins.str = ...,
+        is_blocked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "next", b"next", "note", b"note"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_blocked", b"is_blocked", "level", b"level", "next", b"next", "note", b"note"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,7 +104,7 @@ async def write_and_read_volume(hosts: list[str], directory: Path) -> None:
         start("block.chunkserver", name, port, host, mds=["mds.test:6700"], **place, **sizes)
 
     cluster = Cluster(ClientConfig(mds=["mds.test:6700"], tls=tls), deadline=10)
-    while sum(each.serving for each in (await fetch_mds_view(cluster.mds, want_names=False)).chunkservers) < 3:
+    while sum(each.serving for each in (await fetch_mds_view(cluster.mds)).chunkservers) < 3:
         assert all(daemon.poll() is None for daemon in daemons), "a daemon has exited"
         await asyncio.sleep(0.2)
     await cluster.mds.topology.CreatePool(mds_pb2.CreatePoolRequest(name="default", copysets=3), timeout=30)
@@ -123,7 +123,7 @@ async def write_and_read_volume(hosts: list[str], directory: Path) -> None:
         CurveCluster(),
         OwnedObjects(),
         [from_manifest(Pod, pod) for pod in pods],
-        mds_view=await fetch_mds_view(cluster.mds, want_names=False),
+        mds_view=await fetch_mds_view(cluster.mds),
     )
     async with aiohttp.ClientSession() as session:
         for host, port in ports.items():

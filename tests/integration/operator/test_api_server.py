@@ -268,8 +268,8 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
         assert "2 volume(s) exist" in refusal(cascade) and "operator.curve.io/confirm-deletion=full" in refusal(cascade)
     change({"status": {"storeVolumes": 2}}, "--subresource=status")
     assert refusal() == ""
-    change({"status": {"filesystemsInUse": 1}}, "--subresource=status")
-    assert "1 file system(s) are in use" in refusal()
+    change({"status": {"filesystemsInUse": 1, "deletionBlockers": "shared is mounted"}}, "--subresource=status")
+    assert "1 file system(s) are in use (shared is mounted). Delete" in refusal()
     kubernetes.apply({**cluster, "kind": names.FILESYSTEM_KIND, "spec": {}})
     filesystem = ("curvefilesystem", "full", "-n", "guarded")
     assert kubernetes.kubectl("delete", *filesystem, "--dry-run=server").returncode == 0

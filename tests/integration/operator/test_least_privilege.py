@@ -197,9 +197,10 @@ def test_deleting_namespace_with_data_requires_confirmation(kubernetes: ControlP
 
     kubernetes.apply(*policies, *(cluster(place, name) for name in ("empty", "full")))
     assert refusal() == ""
-    change({"status": {count: 2}})
+    change({"status": {count: 2, "deletionBlockers": "/a, /b"}})
     until("it is refused", refusal)
     assert "CurveCluster full in this namespace has" in refusal() and refusal("second") == ""
+    assert "in use (/a, /b). Delete" in refusal()
     assert "denied request" in kubernetes.kubectl("delete", "namespace", place, "--wait=false").stderr
     run(kubernetes, *refusal().rpartition("kubectl ")[2].split())
     until("it is confirmed", lambda: not refusal())

@@ -220,10 +220,10 @@ def test_cluster_release_with_volumes_is_uninstalled_only_after_confirmation(
     site.kubectl("apply", "--server-side", f"--filename={CHART / 'crds'}")
     site.kubectl("wait", "--for=condition=Established", "crd", "--all")
     assert site.helm("install", "cluster", CHART, only("cluster")) == ""
-    site.set_status("curvecluster/curve", volumes=3, storeVolumes=1)
+    site.set_status("curvecluster/curve", volumes=3, storeVolumes=1, deletionBlockers="/a, /b")
     site.await_guard("cluster-uninstall-guard", "2 volume(s)")
     refusal = site.helm("uninstall", "cluster")
-    assert "cannot uninstall cluster: CurveCluster curve has 2 volume(s)" in refusal
+    assert "cannot uninstall cluster: CurveCluster curve has 2 volume(s)" in refusal and "(/a, /b)" in refusal
     assert site.names("storageclasses") == CLASSES
 
     # The release can still be upgraded. Adding a device keeps the default directory, which holds data.

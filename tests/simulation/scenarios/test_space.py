@@ -20,6 +20,8 @@ def test_purged_volume_keeps_only_what_its_snapshot_needs() -> None:
         assert admin.world.term().space.provisioned_bytes("default") == CHUNK_SIZE
         await admin.clone("/v@s", "/c")
         await admin.expect({"/v@s": "a...", "/c": "a..."})
+        clone, deleted = (await admin.call(admin.mds.admin.GetStatus, mds_pb2.Empty())).volume_names
+        assert clone == "/c" and deleted.startswith("/v (deleted, but")
         await admin.world.term().meter.measure_all()
         assert admin.world.term().space.provisioned_bytes("default") == 2 * GiB
         await admin.check_nothing_leaks()

@@ -229,8 +229,8 @@ def test_helm_test_checks_a_claim_of_every_class(default: Objects, tmp_path: Pat
 @pytest.mark.parametrize("status", [{"volumes": 2, "storeVolumes": 1}, {"filesystemsInUse": 1}])
 def test_uninstall_hook_refuses_a_cluster_with_data_unless_confirmed(status: dict[str, int]) -> None:
     metadata = {"name": "curve", "namespace": "n"}
-    cluster = {"metadata": metadata, "spec": {}, "status": status}
-    with pytest.raises(FailedPrecondition, match="cannot delete CurveCluster curve"):
+    cluster = {"metadata": metadata, "spec": {}, "status": {**status, "deletionBlockers": "/a"}}
+    with pytest.raises(FailedPrecondition, match=r"cannot delete CurveCluster curve.*\(/a\)"):
         helm_hooks.check_unused(from_manifest(CurveCluster, cluster))
     helm_hooks.check_unused(from_manifest(CurveCluster, {**cluster, "status": {"volumes": 1, "storeVolumes": 1}}))
     helm_hooks.check_unused(from_manifest(CurveCluster, {**cluster, "spec": {"cleanupConfirm": "Confirm"}}))

@@ -81,5 +81,5 @@ async def test_chunkserver_list_from_restored_backup_is_not_trusted(code: str) -
         return mds_pb2.StatusReply(cluster_id="c", reasons=[mds_pb2.Reason(code=code, message="of a backup")])
 
     mds = SimpleNamespace(topology=SimpleNamespace(ListChunkServers=servers), admin=SimpleNamespace(GetStatus=status))
-    view = await fetch_mds_view(mds, want_names=False)
+    view = await fetch_mds_view(mds)
     assert not view.known and view.error == "of a backup"

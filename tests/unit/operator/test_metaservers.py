@@ -225,6 +225,14 @@ class TestDeletion:
         files.filesystems = (FilesystemView("shared", in_use),)
         assert not files.step().actions and files.status().message.endswith(words)
 
+    def test_status_names_what_would_block_a_deletion(self, files: Any) -> None:
+        serving(files, volumes=3, volume_names=("/a",), filesystems=("shared",))
+        files.resource["metadata"].pop("deletionTimestamp")
+        files.filesystems = (FilesystemView("shared", "it is mounted at n1:/a\nb"),)
+        files.step()
+        expected = r"3 volume(s) exist: /a and 2 more; file system shared is in use: it is mounted at n1:/a\nb"
+        assert files.status().deletion_blockers == expected
+
     def test_data_unknown_to_mds_still_triggers_deletion_protection(self, files: Any) -> None:
         serving(files, volumes=1, filesystems=())
         files.filesystems = (FilesystemView("shared", "its store may hold its files"),)

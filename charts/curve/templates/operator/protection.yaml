@@ -34,6 +34,9 @@ spec:
     expression: oldObject.?status.?volumes.orValue(0) - oldObject.?status.?storeVolumes.orValue(0)
   - name: filesystems
     expression: oldObject.?status.?filesystemsInUse.orValue(0)
+  - name: blockers
+    expression: >-
+      oldObject.?status.?deletionBlockers.orValue('') == '' ? '' : ' (' + string(oldObject.status.deletionBlockers) + ')'
   - name: inUse
     expression: oldObject.?status.?inUse.orValue('')
   - name: confirm
@@ -49,10 +52,10 @@ spec:
   validations:
   - expression: variables.volumes <= 0 || variables.confirmed
     message: the cluster has volumes
-    messageExpression: string(variables.volumes) + ' volume(s) exist' + variables.confirm
+    messageExpression: string(variables.volumes) + ' volume(s) exist' + variables.blockers + variables.confirm
   - expression: variables.filesystems == 0 || variables.confirmed
     message: the cluster has file systems that are in use
-    messageExpression: string(variables.filesystems) + ' file system(s) are in use' + variables.confirm
+    messageExpression: string(variables.filesystems) + ' file system(s) are in use' + variables.blockers + variables.confirm
   - expression: variables.inUse == '' || variables.confirmed
     message: the file system is in use
     messageExpression: string(variables.inUse) + variables.confirm
@@ -80,6 +83,9 @@ spec:
     expression: params.?status.?volumes.orValue(0) - params.?status.?storeVolumes.orValue(0)
   - name: filesystems
     expression: params.?status.?filesystemsInUse.orValue(0)
+  - name: blockers
+    expression: >-
+      params.?status.?deletionBlockers.orValue('') == '' ? '' : ' (' + string(params.status.deletionBlockers) + ')'
   - name: confirmed
     expression: >-
       params.spec.?cleanupConfirm.orValue('') == 'Confirm'
@@ -93,7 +99,8 @@ spec:
     message: a cluster in the namespace has volumes or file systems
     messageExpression: >-
       'CurveCluster ' + params.metadata.name + ' in this namespace has ' + string(variables.volumes) + ' volume(s) and '
-      + string(variables.filesystems) + ' file system(s) in use. Delete them first, or lose them: kubectl annotate curvecluster '
+      + string(variables.filesystems) + ' file system(s) in use' + variables.blockers
+      + '. Delete them first, or lose them: kubectl annotate curvecluster '
       + params.metadata.name + ' -n ' + params.metadata.namespace + ' operator.curve.io/confirm-deletion=' + params.metadata.name
   # Backups outlive their volumes, and the policy below cannot stop the deletion of a namespace.
   - expression: has(oldObject.metadata.deletionTimestamp) || variables.confirmed || params.?status.?lastBackup.orValue('') == ''

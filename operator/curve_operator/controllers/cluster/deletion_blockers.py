@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.names import abbreviate
+from curve_storage.untrusted import printable
+
+_MAX_DESCRIPTION_LENGTH = 1000
+"""The API server discards the message of an admission policy if it is too long, or has a line break."""
 
 
 def _persistent_volumes(observed: ObservedCluster) -> list[str]:
@@ -29,7 +35,8 @@ def _volumes(observed: ObservedCluster) -> list[str]:
     if others <= 0 or observed.persistent_volumes:
         return []
     named = [path for path in mds.volume_names if path not in observed.store_volumes]
-    return [f"{others} volume(s) exist: {abbreviate(named)}"]
+    omitted = f" and {others - len(named)} more" if 0 < len(named) < others else ""
+    return [f"{others} volume(s) exist: {', '.join(named)}{omitted}"]
 
 
 def _filesystems(observed: ObservedCluster) -> list[str]:
@@ -43,6 +50,15 @@ def _filesystems(observed: ObservedCluster) -> list[str]:
     if others and not observed.persistent_volumes:
         found.append(f"{len(others)} file system(s) without a CurveFilesystem exist: {abbreviate(others)}")
     return found
+
+
+def describe_deletion_blockers(observed: ObservedCluster) -> str:
+    """Name the volumes and file systems that would block a deletion, for the refusals of the admission policies."""
+    if not observed.mds.known:
+        return observed.status.deletion_blockers
+    # PersistentVolumes are listed completely only during a deletion, so they must not stand in for their volumes.
+    in_mds = replace(observed, persistent_volumes=())
+    return printable("; ".join([*_volumes(in_mds), *_filesystems(in_mds)]))[:_MAX_DESCRIPTION_LENGTH]
 
 
 def find_deletion_blockers(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:

@@ -68,7 +68,7 @@ async def observe(
     service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
     # During a deletion, the MDS is also asked for the names of some volumes, to show what blocks it.
     view, mds_errors, service_errors = await asyncio.gather(
-        _observe_mds(mds, settings, objects, want_names=resource.is_deleting),
+        _observe_mds(mds, settings, objects),
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
         readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port),
     )
@@ -193,9 +193,7 @@ async def _list_workloads_by_cluster(
     return {key: OwnedObjects(manifests) for key, manifests in by_cluster.items()}
 
 
-async def _observe_mds(
-    connection: MdsConnection, settings: ClusterSettings, objects: OwnedObjects, *, want_names: bool
-) -> MdsView:
+async def _observe_mds(connection: MdsConnection, settings: ClusterSettings, objects: OwnedObjects) -> MdsView:
     if ready_replicas(objects.get(StatefulSet, settings.mds_service)) == 0:
         return NO_MDS
     secret = objects.get(Secret, settings.client_secret)
@@ -205,7 +203,7 @@ async def _observe_mds(
         client = await connection.client(settings, secret)
     except CurveError as error:
         return MdsView(error=str(error))
-    return await fetch_mds_view(client, want_names=want_names, volumes=settings.storage.enabled)
+    return await fetch_mds_view(client, volumes=settings.storage.enabled)
 
 
 def parse_node(item: core.Node) -> Node:

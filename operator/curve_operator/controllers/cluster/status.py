@@ -27,6 +27,7 @@ from curve_operator.components import COMPONENTS, dashboard
 from curve_operator.components.base import PlanContext
 from curve_operator.controllers.cluster import old_kernels, tls_mode
 from curve_operator.controllers.cluster.backup import last_success
+from curve_operator.controllers.cluster.deletion_blockers import describe_deletion_blockers
 from curve_operator.controllers.cluster.disk_status import describe_chunkservers, describe_metaservers
 from curve_operator.controllers.cluster.health import assess_health, find_phase, summarize
 from curve_operator.etcd.member_list import MemberList, confirmation_token, load_or_rebuild
@@ -113,6 +114,7 @@ def build_status(
         store_volumes=len(observed.store_volumes) if mds.known else before.store_volumes,
         filesystems=len(mds.filesystems) if mds.known else before.filesystems,
         filesystems_in_use=_count_filesystems_in_use(observed),
+        deletion_blockers=describe_deletion_blockers(observed),
         cluster_id=observed.cluster_id,
         pool_created=pool_created,
         meta_pool_created=meta_pool_created,

@@ -261,7 +261,7 @@ class AdminService(Service, rpc.AdminServicer):
         pools = convert.pools(term)
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
         # The operator refuses to delete a cluster that has volumes, and snapshots need the same protection.
-        kept_for_snapshots = sum(mds_context.tables.count_snapshots(e.id) > 0 for e in mds_context.tables.trashed())
+        kept_for_snapshots = [e for e in mds_context.tables.trashed() if mds_context.tables.count_snapshots(e.id) > 0]
         return pb.StatusReply(
             cluster_id=mds_context.tables.cluster.cluster_id if mds_context.tables.cluster else "",
             health=health.overall_health(reasons),
@@ -275,7 +275,8 @@ class AdminService(Service, rpc.AdminServicer):
             copysets=counts.total,
             copysets_healthy=counts.healthy,
             copysets_available=counts.available,
-            volumes=len(volumes) + kept_for_snapshots,
+            volumes=len(volumes) + len(kept_for_snapshots),
+            volume_names=convert.volume_names(mds_context.tables, [*volumes, *kept_for_snapshots]),
             versions=sorted({c.version for c in in_use if c.version}),
             operators_running=len(mds_context.operations.running),
             volume_bytes=sum(mds_context.tables.live_bytes.values()),

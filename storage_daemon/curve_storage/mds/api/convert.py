@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import Counter as Tally
 from collections.abc import Iterable, Sequence
+from itertools import chain, islice
 from typing import cast
 
 from curve_storage.aio.pacing import batches, cooperatively
@@ -41,8 +42,10 @@ from curve_storage.mds.view.operations import ChangeState
 from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
 from curve_storage.model import snapshot_space
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.rpc import holder_messages
+from curve_storage.telemetry.claims import CLAIM_LABEL
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE, in_whole_chunks
 
 
@@ -357,6 +360,7 @@ def feature_level(context: MdsContext, levels: FeatureLevelManager) -> pb.Featur
         level=context.tables.level,
         next=prospect.next if prospect is not None else 0,
         note=levels.note(),
+        is_blocked=prospect is not None and bool(prospect.behind),
     )
 
 
@@ -464,6 +468,20 @@ def heartbeat_reply(result: HeartbeatResult) -> pb.HeartbeatReply:
             cluster_id=mark.cluster, term=mark.term, stamp=mark.stamp, chunkservers=mark.chunkservers, pools=mark.pools
         ),
     )
+
+
+def volume_names(tables: Tables, volumes: Sequence[EntryRecord], limit: int = 5) -> list[str]:
+    """Name the first few volumes for a message. Those of object stores come last, and have only their path."""
+
+    def describe(entry: EntryRecord) -> str:
+        if entry.deleted_ms:
+            return f"{entry.original_path} (deleted, but `curve snapshot list --all` lists snapshots of it)"
+        claim = entry.labels.get(CLAIM_LABEL)
+        return f"{tables.path(entry)} (PVC {claim})" if claim else tables.path(entry)
+
+    others = (each for each in volumes if VOLUME_LABEL not in each.labels)
+    stores = (each for each in volumes if VOLUME_LABEL in each.labels)
+    return [describe(each) for each in islice(chain(others, stores), limit)]
 
 
 async def nodes(context: MdsContext, holdings: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:

@@ -162,9 +162,7 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
     async def List(self, request: pb.ListRequest, context: Context[Any, Any]) -> pb.ListReply:
         term = await self._confirmed_term(context)
         records = sorted(term.context.tables.filesystems.values(), key=lambda record: record.name)
-        return pb.ListReply(
-            filesystems=[_describe(term, each) for each in records]
-        )
+        return pb.ListReply(filesystems=[_describe(term, each) for each in records])
 
     async def Administer(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:
         """Give access to a file system without a mount, for administration and maintenance."""
