@@ -51,8 +51,8 @@ def _expand(patterns: list[str]) -> tuple[str, ...]:
 AREAS = {
     "backups": Area(
         unit="snapshotclone",
-        simulation="*backup* bad_blocks encryption instant_restore replication* restore_independence snapshot_* "
-        "task_expiry volume_properties volume_sizes",
+        simulation="*backup* bad_blocks encryption exits instant_restore replication* restore_independence "
+        "snapshot_* task_expiry volume_properties volume_sizes",
         integration="playground/test_*backup*.py playground/test_replication.py playground/test_snapshots.py",
         needs_all_tools=True,
     ),

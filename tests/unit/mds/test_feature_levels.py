@@ -9,13 +9,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace as replace_record
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
 from curve_storage.mds import feature_level
+from curve_storage.mds.api import convert
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import LevelRecord
 from curve_storage.mds.topology.registry import Registration
-from curve_storage.mds.view.builder import LazyCopysetViews
+from curve_storage.mds.view.builder import PENDING, LazyCopysetViews
 from curve_storage.mds.view.reports import ServerReport
 from curve_storage.model.feature_level import LEVEL, OLDEST, FeatureLevel
 
@@ -172,3 +174,27 @@ async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:
     )
     groups = LazyCopysetViews(core.tables, core.monitor, core.clock.monotonic())
     assert all(group.unreached == {disk.id} for group in groups.values()), "the scheduler of leaders passes over it"
+
+
+@pytest.mark.usefixtures("next_release")
+async def test_level_rises_once_an_old_disk_that_never_returns_is_drained(cluster) -> None:  # type: ignore[no-untyped-def]
+    await cluster.with_pool(disks=4)
+    context = cluster.term.context
+    lost, *upgraded = cluster.disks
+    levels = levels_of(cluster, {"m1": NEXT})
+
+    async def is_blocked() -> bool:
+        # The heartbeats of the simulated disks have this version's level, so the next one is recorded each time.
+        for disk in upgraded:
+            await context.state.commit(replace_record(context.tables.chunkservers[disk.id], level=NEXT))
+        return convert.feature_level(context, levels).is_blocked
+
+    cluster.lose(lost)
+    await cluster.beats(int(context.config.heartbeat.offline_after) + 1)
+    assert await is_blocked()
+    await cluster.term.admin_states.set_state(lost.id, PENDING)
+    await cluster.drive(80)
+    assert await cluster.term.admin_states.retire_drained() == [lost.id]
+    assert not await is_blocked()
+    await levels.raise_now()
+    assert context.tables.level == NEXT

@@ -134,6 +134,14 @@ def test_refusal_at_the_limit_deletes_ever_more_of_the_oldest_snapshots(made_roo
     )
 
 
+def test_schedule_whose_only_snapshot_has_reached_the_limit_keeps_it_and_names_the_remedy() -> None:
+    refused = taken(7, error=LIMIT_REACHED)
+    result = planned(7, 7, taken(6), refused)
+    assert not result.delete and "`kubectl delete volumesnapshot a6`" in result.status.message
+    assert "kubectl delete" not in planned(7, 7, taken(5), taken(6), refused).status.message
+    assert planned(7, 7, taken(7)).status.phase == "Active"
+
+
 def test_schedule_stays_below_the_limit_while_it_has_the_snapshot_that_was_refused() -> None:
     once_refused = replace(taken(4), made_room=MadeRoom(1, 2, night(4)))
     assert planned(5, 5, taken(3), once_refused, taken(5), keep=24).delete == ["a3"]

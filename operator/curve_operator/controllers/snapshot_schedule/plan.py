@@ -23,6 +23,8 @@ from curve_operator.controllers.snapshot_schedule import retention, runs
 from curve_operator.controllers.snapshot_schedule.observed import Claim, Observed
 from curve_operator.controllers.snapshot_schedule.retention import Ages, MadeRoom, ScheduledSnapshot, timestamp
 from curve_operator.controllers.snapshot_schedule.timetable import runs_around
+from curve_storage.model.snapshot_space import LIMIT_REACHED, PARAMETER
+from curve_storage.untrusted import shell_word
 
 MAX_LOCAL_KEEP = 200
 """A block volume can have 250 snapshots, some of which backups, clones and other schedules need."""
@@ -82,7 +84,10 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     local = (each for each in newest if observed.classes[each.class_name].local)
     made_room = {each.name: room for each in local if (room := retention.make_room(histories[each.volume], ages))}
     delete, note = _apply_minimum_age(_find_expired(spec, observed, histories, made_room, ages), observed, ages)
-    problems = [*_find_problems(spec, observed, newest, status.last_schedule_time)]
+    problems = [
+        *_find_dead_ends(histories, observed, newest),
+        *_find_problems(spec, observed, newest, status.last_schedule_time),
+    ]
     summary = {
         "phase": "Failing" if problems else "Active",
         "message": "; ".join(problems[:3]) or note,
@@ -184,6 +189,21 @@ def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
     if status.next_schedule_time is None:
         return status.phase == "Suspended"
     return status.next_schedule_time < timestamp(now - _MAX_RUN_DELAY)
+
+
+def _find_dead_ends(histories: Histories, observed: Observed, newest: Sequence[ScheduledSnapshot]) -> Iterator[str]:
+    """Yield the remedy for each PVC whose only snapshot has reached the limit on space, and so prevents any other.
+
+    The schedule does not delete that snapshot itself. It may be the last copy of data that was overwritten by mistake.
+    """
+    for refused in newest:
+        ready = [each for each in histories[refused.volume] if each.ready]
+        if LIMIT_REACHED in refused.error and len(ready) == 1 and observed.classes[refused.class_name].local:
+            yield (
+                f"the limit on snapshot space refuses {refused.name}, and a schedule never deletes the last snapshot "
+                f"of a PVC. If you do not need it, run `kubectl delete volumesnapshot {shell_word(ready[0].name)}`. "
+                f"A schedule needs a {PARAMETER} above 100 for a PVC that is overwritten completely"
+            )
 
 
 def _find_problems(

@@ -24,8 +24,8 @@ A *location* is the address of a store. That of store 0 is in the MDS's record (
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
 
 from curve_storage.client.cluster import Cluster
@@ -293,7 +293,8 @@ async def delete(
             # With the wrong object store, the deletion would appear to succeed while the real objects remain.
             stores = grant.stores(cluster)
             for store_id in sorted(set(stores.table.active).difference(leave_stores)):
-                await stores.check(store_id)
+                with _advising_on_lost_store(name):
+                    await stores.check(store_id)
     async with _connect(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, metadata):
         try:
             if not leave_metadata:
@@ -308,8 +309,20 @@ async def delete(
             stores = grant.stores(cluster)
             # Unlike `active`, `in_use` includes drained stores whose original objects have not been deleted yet.
             for store_id in sorted(set(stores.table.in_use).difference(leave_stores)):
-                await stores.client(store_id).clear()
+                with _advising_on_lost_store(name):
+                    await stores.client(store_id).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
+
+
+@contextmanager
+def _advising_on_lost_store(name: str) -> Iterator[None]:
+    """Add to the error of an object store how to delete a file system without it."""
+    try:
+        yield
+    except CurveError as error:
+        advice = f"If the store is permanently lost, run: curve fs delete {shell_word(name)} --yes --leave-objects"
+        error.todo = f"{error.todo}. {advice}" if error.todo else advice
+        raise
 
 
 async def _drop_partitions(metadata: RemoteMetadataClient, filesystem: pb.Filesystem) -> None:

@@ -179,6 +179,19 @@ async def test_drain_waits_for_an_absent_mount_and_keeps_its_uncommitted_objects
     await site.verify()
 
 
+async def test_drain_continues_when_a_mount_that_never_returns_is_released(site: Site) -> None:
+    await site.append(4)
+    await site.admin.start_drain(0)
+    await site.renew(mount=False)
+    assert not await site.advance(0)
+    for partition_ino in site.admin.metadata.partition_inos:
+        await site.admin.metadata.execute(partition_ino, EvictSession(1))
+    for _ in (StorePhase.MOVED, StorePhase.REMOVED):
+        await site.renew(mount=False)
+        assert await site.advance(0)
+    await site.verify()
+
+
 async def test_drain_waits_for_an_upload_in_progress(site: Site) -> None:
     store = site.mount.files.objects.stores.client(0)
     reached = asyncio.Event()
