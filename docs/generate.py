@@ -641,6 +641,26 @@ def render_health_reasons(alerts: dict[str, dict[str, str]]) -> str:
     return "\n".join(out)
 
 
+WAITING_STATES_INTRODUCTION = """\
+This page lists the states in which a cluster, a pool, a PVC or a task waits for something that may never come. Each has
+a finding of [`doctor`](../how-to/diagnose.md), and a remedy for the case that waiting will not help. On Kubernetes, run
+the `curve` commands as `kubectl curve`. [What to do when](../troubleshooting/what-to-do-when.md) leads to the guides.
+
+`docs/waiting-states.yaml` names the tests that run each remedy.
+"""
+
+
+def render_waiting_states() -> str:
+    out = [f"{NOTE}# Waiting states\n", WAITING_STATES_INTRODUCTION]
+    for title, states in yaml.safe_load((ROOT / "docs/waiting-states.yaml").read_text())["states"].items():
+        rows: list[tuple[str, ...]] = [
+            (each["state"], each["waits_for"], ", ".join(f"`{code}`" for code in each["findings"]), each["remedy"])
+            for each in states
+        ]
+        out.append(f"## {title}\n\n" + table(("State", "Waits for", "Finding", "Remedy"), rows))
+    return "\n".join(out)
+
+
 def files() -> dict[str, str]:
     """Return the text of each generated file, keyed by its path in the repository."""
     alerts = read_alerts()
@@ -652,6 +672,7 @@ def files() -> dict[str, str]:
         "docs/reference/chart-values.md": render_chart_values(),
         "docs/reference/metrics.md": render_metrics(),
         "docs/reference/health-reasons.md": render_health_reasons(alerts),
+        "docs/reference/waiting-states.md": render_waiting_states(),
         RUNBOOKS: render_runbooks(alerts),
         RULES_FILE: render_rules(alerts),
     }

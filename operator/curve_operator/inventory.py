@@ -394,8 +394,9 @@ def _conditions(objects: Sequence[KubeObject], namespace: str) -> list[kube.Cond
     owners: list[CustomResource] = []
     for kind in (CurveCluster, CurveFilesystem, CurveReplication):
         owners += [each for each in _of_kind(objects, kind) if each.namespace == namespace]
+    unattended = [found for owner in owners if (found := _find_unattended(owner))]
     owners += _of_kind(objects, CurveSnapshotSchedule)
-    return [
+    return unattended + [
         kube.Condition(
             kind=owner.resource.kind,
             namespace=owner.namespace,
@@ -419,6 +420,28 @@ def _devices(objects: Sequence[KubeObject], namespace: str) -> dict[int, str]:
         return {}
     status = msgspec.convert(clusters[0].status, _ClusterStatus)
     return {disk.id: disk.path for disk in (*status.disks, *status.metaservers) if disk.id}
+
+
+def _find_unattended(owner: CustomResource) -> kube.Condition | None:
+    """Return the condition `Reconciling` for a resource that waits for an operator, which would normally set it."""
+    if owner.is_deleting and owner.status.get("phase") != "Deleting":
+        since = owner.metadata.deletion_timestamp
+        message = "no operator has begun to delete it. Install or repair the operator, and uninstall it last"
+    elif not owner.conditions:
+        since = owner.metadata.creation_timestamp
+        message = str(owner.status.get("message", ""))
+    else:
+        return None
+    return kube.Condition(
+        kind=owner.resource.kind,
+        namespace=owner.namespace,
+        name=owner.name,
+        type="Reconciling",
+        status="True",
+        reason="NoOperator",
+        message=message,
+        since=_seconds(since),
+    )
 
 
 def _snapshot_class(item: VolumeSnapshotClass) -> kube.SnapshotClass:

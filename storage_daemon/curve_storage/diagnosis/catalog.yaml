@@ -38,7 +38,9 @@ waiting_for_promotion:
   link: PVC
   summary: The PVC is at a standby site, and is usable only after a promotion.
   scope: claim
-  remedy: Nothing is wrong, unless you want to fail over.
+  remedy: >-
+    Nothing is wrong, unless you want to fail over with `kubectl curve replication promote`. If the PVC still waits after
+    that, restore it from a backup, or accept an empty volume with the annotation csi.curve.io/awaits-data=false.
   runbook: how-to/standby-site.md
 claim_migrating:
   <<: *pending
@@ -46,7 +48,9 @@ claim_migrating:
   link: PVC
   summary: The PVC is being migrated, and no pod can start with it.
   scope: claim
-  remedy: Wait for `kubectl curve migrate`. If that command has stopped, repeat it or cancel the migration.
+  remedy: >-
+    Wait for `kubectl curve migrate`. If that command has stopped, repeat it, or cancel it with
+    `kubectl curve migrate pvc/NAME --back-to PV`.
   runbook: how-to/migrate.md#when-something-fails
 claim_in_use:
   <<: *pending
@@ -55,6 +59,14 @@ claim_in_use:
   summary: The PVC cannot be deleted while pods use it.
   scope: claim
   remedy: Delete those pods.
+claim_kept_for_snapshot:
+  <<: *pending
+  severity: info
+  link: PVC
+  summary: The PVC cannot be deleted while a VolumeSnapshot of it is not ready.
+  scope: claim
+  remedy: Wait for the snapshot, or give it up with `kubectl delete volumesnapshot`.
+  runbook: troubleshooting/pvcs-and-pods.md#a-volumesnapshot-fails
 
 node_down:
   leads: true
@@ -125,13 +137,18 @@ restore_waiting:
   link: volume
   summary: The volume's restore cannot read its backup, so reads of data that is not restored yet wait or fail.
   explains: [volume_stalled, volume_io_errors]
-  remedy: Remove the cause that `curve backup tasks` names. The restore then continues automatically.
+  remedy: >-
+    Remove the cause that `curve backup tasks` names. The restore then continues automatically. If the backup is gone for
+    good, keep what the volume has, and fill the rest with zeros: `curve backup restore ID PATH --partial`. If its bucket
+    is gone too, set another backup target first.
   runbook: how-to/manage-backups.md#use-a-volume-while-it-is-restored
 metadata_lost: &metadata
   effect: may_block
   link: metadata service
   summary: etcd is empty, but the disks belong to an existing cluster.
-  remedy: Leave the disks unchanged, and [restore a backup of the metadata](../how-to/recover-metadata.md#restore-the-metadata).
+  remedy: >-
+    Leave the disks unchanged, and [restore a backup of the metadata](../how-to/recover-metadata.md#restore-the-metadata)
+    with `curve metadata restore`.
   explains: *without_mds
   runbook: CurveMetadataOutdated
 metadata_outdated:
@@ -191,7 +208,9 @@ node_not_ready:
   summary: The PVC's node is not ready.
   headline: ["Node {} is not ready.", "Nodes {} are not ready."]
   explains: [pod_not_ready, metrics_unreachable]
-  remedy: Restart the node, or move its pods to other nodes.
+  remedy: >-
+    Restart the node. If it is powered off and its pods stay,
+    [move them](../how-to/recover-from-node-failure.md#move-pods-manually) with the taint node.kubernetes.io/out-of-service.
   runbook: how-to/recover-from-node-failure.md
 node_plugin_down:
   <<: *starting
@@ -323,7 +342,10 @@ key_missing:
   summary: The keyring lacks the key of an encrypted volume or file system, which therefore cannot be mounted.
   explains: [attach_failed, mount_failed]
   detail: Its data is intact, and pods that have it mounted continue.
-  remedy: Add the key again with `curve key merge`. `curve key list` shows which one is missing.
+  remedy: >-
+    Add the key again with `curve key merge`. `curve key list` shows which one is missing. If you have no copy, do not
+    restart the MDS, and [declare the key lost](../how-to/encrypt-data.md#if-you-have-no-copy-of-the-key) with
+    `curve key rotate --lost`.
   runbook: CurveKeyMissing
 quota_exceeded:
   effect: stuck
@@ -344,7 +366,9 @@ object_store_unavailable:
     - Requests to the object store of file system {} fail.
     - Requests to the object stores of file systems {} fail.
   explains: [volume_stalled, mount_failed, unsent_writes_old, resource_not_serving, maintenance_failing]
-  remedy: Check that the store is running and reachable, and that its credentials are valid.
+  remedy: >-
+    Check that the store is running and reachable, and that its credentials are valid. If it is gone for good,
+    [restore the PVCs](../how-to/restore-backups.md#replace-a-pvc) from their backups, in another file system.
   runbook: CurveObjectStoreUnavailable
 file_store_full:
   effect: may_block
@@ -375,7 +399,9 @@ provisioning_failed:
   summary: The volume could not be created.
   headline: ["The volume of PVC {} could not be created."]
   scope: claim
-  remedy: Follow the advice in the driver's message. Kubernetes retries automatically.
+  remedy: >-
+    Follow the advice in the driver's message. Kubernetes retries automatically. If the PVC waits for a former cluster's
+    backup that is gone for good, accept an empty volume with the annotation csi.curve.io/restore-from=none.
 claim_pending:
   <<: *pending
   severity: info
@@ -552,7 +578,9 @@ drain_stuck:
 keyring_unreadable:
   summary: The MDS cannot read its keyring.
   detail: Nothing encrypted can be created, or mounted after the next restart of the MDS.
-  remedy: Put the keyring back from your copy.
+  remedy: >-
+    Put the keyring back from your copy. If you have none,
+    [create a new one and declare the old key lost](../how-to/encrypt-data.md#if-you-have-no-copy-of-the-key).
   runbook: CurveKeyMissing
 keyring_outdated:
   summary: The keyring lacks a key that is needed or was active last, or its active key has been replaced.
@@ -575,7 +603,9 @@ backup_store_unavailable:
   summary: The backup target is failing, so no backups can be made.
   explains:
     [backup_failed, backup_stale, metadata_backup_failed, restore_waiting, snapshot_failed, schedule_failing]
-  remedy: Check that the store is reachable, and that its credentials are valid.
+  remedy: >-
+    Check that the store is reachable, and that its credentials are valid. If it is gone for good,
+    [set another backup target](../how-to/back-up.md#set-the-backup-target). `curve backup cancel` ends a task that waits for it.
   runbook: CurveBackupStoreUnavailable
 backup_failed:
   summary: The latest backup of a volume has failed.
@@ -626,7 +656,9 @@ replication_lagging:
   remedy: >-
     Remove the cause that the [status](../how-to/standby-site.md#when-something-fails) gives at either site. If the
     primary site is lost,
-    [fail over](../how-to/standby-site.md#fail-over-after-a-disaster).
+    [fail over](../how-to/standby-site.md#fail-over-after-a-disaster) with `curve replication promote --force`. That also
+    takes back a demotion. If the standby site is lost, [stop replicating](../how-to/standby-site.md#stop-replicating):
+    delete the CurveReplication or, without Kubernetes, run `curve replication delete`.
   runbook: CurveReplicationLagging
 certificate_expiring:
   summary: A certificate expires soon.
@@ -642,6 +674,24 @@ snapshot_failed:
   scope: claim
   remedy: Follow the advice in the driver's message.
   runbook: troubleshooting/pvcs-and-pods.md#a-volumesnapshot-fails
+snapshot_pending:
+  own: true
+  summary: A snapshot has not been started.
+  headline: ["The snapshot {} has not been started."]
+  scope: claim
+  thresholds: {minutes: 15}
+  remedy: >-
+    Check that a [snapshot controller](../how-to/install.md#the-snapshot-controller) and the CSI controller run, or give
+    the snapshot up with `kubectl delete volumesnapshot`.
+  runbook: troubleshooting/pvcs-and-pods.md#a-volumesnapshot-fails
+mount_silent:
+  summary: A mount no longer responds, but is still registered.
+  headline: ["A mount of file system {} no longer responds.", "Mounts of the file systems {} no longer respond."]
+  thresholds: {minutes: 5}
+  remedy: >-
+    Start its node. Until then, the mount keeps its locks on databases, and blocks the drain of a store and the deletion of
+    the file system. If the node will not return, run `curve fs release`, which discards the mount's unsynced writes.
+  runbook: how-to/recover-from-node-failure.md#release-the-locks-of-a-failed-mount
 schedule_failing:
   summary: A snapshot schedule is failing.
   headline: ["The snapshot schedule {} is failing."]
@@ -650,7 +700,9 @@ schedule_failing:
   runbook: reference/conditions.md#curvesnapshotschedule
 maintenance_failing:
   summary: The maintenance of a file system fails.
-  remedy: Fix the error in the maintenance worker's log, which is often about its access to the store.
+  remedy: >-
+    Fix the error in the maintenance worker's log, which is often about its access to the store. Cancel a drain that cannot
+    finish with `curve fs store reopen`.
   runbook: CurveMaintenanceFailing
 resource_not_serving:
   summary: A cluster or file system is not ready.
@@ -661,6 +713,13 @@ rollout_blocked:
   summary: Some daemons keep their previous settings, because their new pods could not start.
   remedy: Remove the obstacle that the condition names. The rollout then continues automatically.
   runbook: troubleshooting/cluster.md#a-rollout-is-stuck
+deletion_blocked:
+  summary: A cluster or file system is not deleted, because it may still have data.
+  headline: ["The deletion of {} is blocked."]
+  remedy: >-
+    Delete what the message names, or [give the data up](../how-to/uninstall.md#delete-a-cluster-that-still-has-data) with
+    its `kubectl annotate` command.
+  runbook: troubleshooting/cluster.md#the-cluster-is-not-deleted
 resource_not_ready:
   summary: A Curve resource needs attention.
   remedy: Inspect it with `kubectl describe`.
@@ -688,7 +747,9 @@ pool_incomplete:
 restore_findings:
   <<: *incomplete
   summary: A restore of the metadata needs a review.
-  remedy: Review the [differences from the backup](../how-to/recover-metadata.md#differences-from-the-backup), and accept them.
+  remedy: >-
+    Review the [differences from the backup](../how-to/recover-metadata.md#differences-from-the-backup), and run
+    `curve metadata accept`.
 other_reason:
   summary: The MDS reports a problem that this version does not know.
   remedy: Use the same version of Curve as the cluster.
@@ -714,6 +775,20 @@ incomplete:
   summary: Some facts could not be collected, so findings may be missing.
   remedy: Remove the cause, and repeat the diagnosis.
   runbook: how-to/diagnose.md#when-facts-are-missing
+resource_waiting:
+  severity: info
+  summary: A cluster or file system has been waiting for a long time.
+  headline: ["{} has been waiting for a long time.", "{} have been waiting for a long time."]
+  thresholds: {minutes: 15}
+  remedy: >-
+    Moving data can take hours. Otherwise provide what the message names, or take back the last change of the spec.
+    `kubectl describe` lists everything that the resource waits for.
+  runbook: troubleshooting/cluster.md#a-rollout-is-stuck
+upgrade_unfinished:
+  severity: info
+  summary: The feature level cannot rise, because some daemons still have the previous version.
+  remedy: Finish the upgrade. Remove a disk that will not return, without Kubernetes by `curve chunkserver drain`.
+  runbook: reference/versions.md#the-feature-level
 no_backup_target:
   severity: info
   summary: The cluster has no backup target, so neither its data nor its metadata is backed up.

@@ -43,6 +43,7 @@ def status(item: pb.StatusReply) -> model.Status:
         versions=sorted({*item.versions, item.mds_version} - {""}),
         feature_level=item.feature_level.level,
         feature_level_note=item.feature_level.note,
+        is_feature_level_blocked=item.feature_level.is_blocked,
     )
 
 
@@ -124,6 +125,12 @@ def volume(item: pb.Volume, placement: pb.PlacementReply) -> model.Volume:
     )
 
 
+def _mount(item: filesystems_pb2.Mount) -> model.Mount:
+    return model.Mount(
+        node=item.node, path=item.path, read_only=item.read_only, id=f"{item.id:016x}", silent=item.silent_ms / 1000
+    )
+
+
 def filesystem(item: filesystems_pb2.Filesystem, placement: pb.PlacementReply) -> model.Filesystem:
     stores = StoreTable.decode(item.store_table)
     return model.Filesystem(
@@ -133,7 +140,7 @@ def filesystem(item: filesystems_pb2.Filesystem, placement: pb.PlacementReply) -
         stores=[stores.locations(item.store)[each] for each in stores.active],
         partitions=len(item.partitions),
         encrypted=item.encrypted,
-        mounts=[model.Mount(node=each.node, path=each.path, read_only=each.read_only) for each in item.mounts],
+        mounts=[_mount(each) for each in item.mounts],
         placement=placement.filesystems.get(item.id, b""),
         created=item.created_ms / 1000,
     )

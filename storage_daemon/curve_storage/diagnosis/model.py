@@ -47,6 +47,7 @@ class Status(Struct, kw_only=True):
     versions: list[str] = []
     feature_level: int = 0
     feature_level_note: str = ""
+    is_feature_level_blocked: bool = False
 
 
 class Pool(Struct, kw_only=True):
@@ -192,11 +193,16 @@ class Volume(Struct, kw_only=True):
 
 
 class Mount(Struct, kw_only=True):
-    """A mount of a file system. After a restore of the metadata, `node` is empty until it contacts the MDS."""
+    """A mount of a file system. After a restore of the metadata, `node` is empty until it contacts the MDS.
+
+    `silent` is the number of seconds since it last did that, or since the leading MDS began to serve.
+    """
 
     node: str
     path: str
     read_only: bool = False
+    id: str = ""
+    silent: float = 0.0
 
 
 class Filesystem(Struct, kw_only=True):

@@ -13,8 +13,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from curve_storage.diagnosis.catalog import make_finding
-from curve_storage.diagnosis.kube import Attachment, Claim, Condition, Kubernetes, Pod, StorageClass
+from curve_storage.diagnosis.catalog import make_finding, threshold
+from curve_storage.diagnosis.kube import Attachment, Claim, Condition, Kubernetes, Pod, StorageClass, VolumeSnapshot
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding, format_names
 from curve_storage.model.pool_names import DEFAULT_POOL
@@ -33,13 +33,18 @@ _BAD_CONDITIONS: Final = {
     ),
 }
 
+# The same for the conditions that are normal for a while, with the most specific first.
+_WAITING_CONDITIONS: Final = {
+    **dict.fromkeys(("CredentialsRead", "WorkerActive", "GarbageCollected", "StoresConfigured"), "False"),
+    **dict.fromkeys(("Reconciling", "Progressing"), "True"),
+}
+_WAITING_SECONDS: Final = threshold("resource_waiting", "minutes") * 60
+_PENDING_SNAPSHOT_SECONDS: Final = threshold("snapshot_pending", "minutes") * 60
+
 CONDITION_CODES: Final = (
-    "schedule_failing",
-    "metadata_backup_failed",
-    "resource_not_serving",
-    "resource_not_ready",
-    "rollout_blocked",
-)
+    "schedule_failing", "metadata_backup_failed", "resource_not_serving", "resource_not_ready", "deletion_blocked",
+    "resource_waiting", "rollout_blocked",
+)  # fmt: skip
 """The codes of the findings that are derived from a custom resource's status conditions."""
 
 
@@ -68,14 +73,8 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
     for limit_range in objects.limit_ranges:
         yield make_finding("limit_range", f"limitrange/{limit_range.name}", str(limit_range), name=limit_range.name)
     for snapshot in objects.snapshots:
-        if snapshot.error and not snapshot.ready:
-            subject = f"{snapshot.namespace}/{snapshot.name}"
-            source = f"{snapshot.namespace}/{snapshot.claim}"
-            yield make_finding("snapshot_failed", f"snapshot/{subject}", snapshot.error, [source], name=subject)
-    for each in objects.conditions:
-        # Having no backup target is a choice and not a failure. `curve doctor` gives advice about it separately.
-        if _BAD_CONDITIONS.get(each.type) == each.status and each.reason != "NoBackupTarget":
-            yield _report_condition(each)
+        yield from _check_snapshot(snapshot, state.time)
+    yield from _check_conditions(objects.conditions, state.time)
     for pod in objects.pods:
         # Only Curve's own pods have a `component`.
         if pod.component and not pod.ready and pod.problem and state.time - pod.created > _STARTUP_SECONDS:
@@ -84,10 +83,48 @@ def check_kubernetes(state: ClusterState, objects: Kubernetes) -> Iterator[Findi
             yield make_finding("pod_not_ready", f"pod/{pod.name}", evidence, name=pod.name, places=places)
 
 
+def _check_snapshot(snapshot: VolumeSnapshot, now: float) -> Iterator[Finding]:
+    name = f"{snapshot.namespace}/{snapshot.name}"
+    claims = [f"{snapshot.namespace}/{snapshot.claim}"]
+    if snapshot.ready:
+        return
+    if snapshot.error:
+        yield make_finding("snapshot_failed", f"snapshot/{name}", snapshot.error, claims, name=name)
+    # A backup that has been `taken` is uploading, which may take hours.
+    elif not snapshot.taken and 0 < snapshot.created < now - _PENDING_SNAPSHOT_SECONDS:
+        evidence = f"it was requested {(now - snapshot.created) / 60:.0f} minutes ago, and no error has been reported"
+        yield make_finding("snapshot_pending", f"snapshot/{name}", evidence, claims, name=name)
+
+
+def _check_conditions(conditions: list[Condition], now: float) -> Iterator[Finding]:
+    """Yield the conditions that report a problem and, for each resource without one, what it has long waited for."""
+    reported: set[str] = set()
+    for each in conditions:
+        # Having no backup target is a choice and not a failure. `curve doctor` gives advice about it separately.
+        if _BAD_CONDITIONS.get(each.type) == each.status and each.reason != "NoBackupTarget":
+            # A failed backup of the metadata does not explain any wait.
+            if each.type != "BackedUp":
+                reported.add(_path_of(each))
+            yield _report_condition(each)
+    waiting = [each for each in conditions if _WAITING_CONDITIONS.get(each.type) == each.status]
+    for each in sorted(waiting, key=lambda each: list(_WAITING_CONDITIONS).index(each.type)):
+        if now - each.since > _WAITING_SECONDS and _path_of(each) not in reported:
+            reported.add(_path_of(each))
+            yield _report_condition(each)
+
+
+def _path_of(condition: Condition) -> str:
+    return f"{condition.kind}/{condition.namespace}/{condition.name}"
+
+
 def _report_condition(condition: Condition) -> Finding:
     code = "resource_not_ready"
     name = f"{condition.kind} {condition.name}"
-    if condition.kind == "CurveSnapshotSchedule":
+    if condition.type in _WAITING_CONDITIONS:
+        code = "resource_waiting"
+    elif condition.type == "DeletionBlocked":
+        code = "deletion_blocked"
+    elif condition.kind == "CurveSnapshotSchedule":
         code = "schedule_failing"
         name = f"{condition.namespace}/{condition.name}"
     elif condition.type == "RolloutBlocked":
@@ -96,7 +133,7 @@ def _report_condition(condition: Condition) -> Finding:
         code = "metadata_backup_failed"
     elif condition.type == "Ready" and condition.kind in ("CurveCluster", "CurveFilesystem"):
         code = "resource_not_serving"
-    path = f"{condition.kind}/{condition.namespace}/{condition.name}"
+    path = _path_of(condition)
     evidence = f"{path} has the condition {condition.type}={condition.status}: {condition.message or condition.reason}"
     return make_finding(code, f"{path}/{condition.type}", evidence, name=name)
 
@@ -116,6 +153,10 @@ class _ClaimChecker:
         self._attachments: dict[str, list[Attachment]] = defaultdict(list)
         for attachment in objects.attachments:
             self._attachments[attachment.persistent_volume].append(attachment)
+        self._unfinished_snapshots: dict[str, list[str]] = defaultdict(list)
+        for snapshot in objects.snapshots:
+            if not snapshot.ready:
+                self._unfinished_snapshots[f"{snapshot.namespace}/{snapshot.claim}"].append(snapshot.name)
         # Of several events with the same key, the latest is stored last.
         events = sorted(objects.events, key=lambda event: event.time)
         self._events = {(each.namespace, each.name, each.reason): each for each in events}
@@ -125,6 +166,8 @@ class _ClaimChecker:
         if claim.deleting:
             if pods:
                 yield _Problem("claim_in_use", f"it is used by {format_names([pod.name for pod in pods])}")
+            if snapshots := self._unfinished_snapshots.get(claim.key):
+                yield _Problem("claim_kept_for_snapshot", f"it is the source of {format_names(snapshots)}")
         elif claim.phase == "Pending":
             yield from self._check_unbound(claim, pods)
         else:

@@ -9,13 +9,17 @@ overlap or, if one has none, if it is about the same claims.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
-from curve_storage.diagnosis.catalog import entries, make_finding, remedy
+from curve_storage.diagnosis.catalog import entries, make_finding, remedy, threshold
 from curve_storage.diagnosis.kube import Kubernetes
 from curve_storage.diagnosis.model import Backup, ClusterState, Disk, Reason
 from curve_storage.diagnosis.rates import disk_ids
 from curve_storage.diagnosis.report import CRITICAL, Finding
 from curve_storage.model.pool_names import is_local_pool
+from curve_storage.untrusted import shell_word
+
+_SILENT_MOUNT_SECONDS: Final = threshold("mount_silent", "minutes") * 60
 
 
 def check_mds(state: ClusterState) -> Iterator[Finding]:
@@ -58,6 +62,23 @@ def check_mds(state: ClusterState) -> Iterator[Finding]:
             evidence = f"{backup.name} lacks bytes {backup.lost_ranges}"
             yield make_finding("backup_lacks_blocks", f"backup/{backup.id}", evidence, [volume.name])
     yield from _check_damaged_backups(state)
+    yield from _check_mounts(state)
+    if state.status.is_feature_level_blocked:
+        yield make_finding("upgrade_unfinished", "cluster", state.status.feature_level_note)
+
+
+def _check_mounts(state: ClusterState) -> Iterator[Finding]:
+    """Yield a finding for each mount that is still registered although it no longer contacts the MDS."""
+    for filesystem in state.filesystems:
+        for mount in filesystem.mounts:
+            if mount.silent >= _SILENT_MOUNT_SECONDS:
+                # Only a mount that a restore of the metadata has found lacks a node.
+                where = f"node {mount.node}" if mount.node else "an unknown node"
+                evidence = (
+                    f"the mount on {where} has been silent for {mount.silent / 60:.0f} minutes. To release it: "
+                    f"curve fs release {shell_word(filesystem.name)} {shell_word(mount.id)}"
+                )
+                yield make_finding("mount_silent", f"mount/{mount.id}", evidence, name=filesystem.name)
 
 
 def _check_damaged_backups(state: ClusterState) -> Iterator[Finding]:
