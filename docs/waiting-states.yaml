@@ -111,6 +111,11 @@ states:
     findings: [resource_waiting, pod_not_ready]
     remedy: Correct the spec
     tests: [tests/unit/operator/test_rollout.py::test_never_ready_pod_is_deleted_to_apply_corrected_image]
+  - state: A rollout passes over a node
+    waits_for: A node that accepts new pods
+    findings: [rollout_blocked, node_cordoned, node_tainted]
+    remedy: Uncordon the node, remove its taint, or do what the condition says
+    tests: [tests/unit/operator/test_rollout_obstacles.py::test_node_that_would_refuse_new_pods_is_passed_over_until_it_accepts_them]
   - state: A resource is neither changed nor deleted
     waits_for: An operator that is paused or gone
     findings: [resource_waiting]
