@@ -60,13 +60,27 @@ states:
   - state: The I/O of local volumes waits
     waits_for: Their only disk
     findings: [local_volumes_unavailable]
-    remedy: Run `curve pool abandon`
-    tests: [tests/integration/playground/test_local_volumes.py::test_abandoned_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one]
+    remedy: Run `curve rescue`
+    tests: [tests/integration/playground/test_local_volumes.py::test_lost_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one]
   - state: I/O waits, and so do snapshots, rollbacks, fencing and key rotations
     waits_for: A majority of a copyset's replicas
-    findings: [copyset_unavailable]
-    remedy: Start the disks that are down
-    tests: [tests/simulation/scenarios/test_lost_majority.py::test_healthy_copysets_serve_writes_while_others_have_no_majority]
+    findings: [copyset_unavailable, disk_erased]
+    remedy: Run `curve rescue`
+    tests:
+    - tests/simulation/scenarios/test_rescue.py::test_volumes_continue_from_a_lagging_survivor
+    - tests/simulation/scenarios/test_rescue.py::test_shared_files_continue_from_a_lagging_survivor
+  - state: The cluster stays degraded after a rescue
+    waits_for: A check of the data
+    findings: [data_rescued]
+    remedy: Run `curve rescue --accept`
+    tests: [e2e/tests/test_rescue.py::test_cluster_is_rescued_from_one_node_and_then_upgraded]
+  - state: I/O fails after a rescue
+    waits_for: A decision about data that has no replica left
+    findings: [data_lost, files_lost]
+    remedy: Restore a backup, or run `curve rescue --accept-loss VOLUME`
+    tests:
+    - tests/simulation/scenarios/test_lost_copysets.py::test_lost_data_is_reported_and_fails_until_the_loss_is_accepted
+    - tests/simulation/scenarios/test_lost_copysets.py::test_mount_fails_when_its_metadata_is_lost_and_the_file_system_can_be_deleted
 
   Metadata and keys:
   - state: etcd lacks a member
@@ -74,6 +88,13 @@ states:
     findings: [node_down]
     remedy: The operator replaces the member by itself
     tests: [tests/unit/operator/test_etcd_members.py::test_member_on_dead_node_is_replaced_after_timeout_and_wiped_when_node_returns]
+  - state: No MDS leads
+    waits_for: A majority of etcd's members
+    findings: [etcd_unavailable, mds_unreachable]
+    remedy: Run `kubectl curve rescue NODE...`
+    tests:
+    - tests/integration/operator/test_etcd.py::test_etcd_restarts_from_its_survivor_and_the_mds_restores_the_metadata
+    - e2e/tests/test_rescue.py::test_cluster_is_rescued_from_one_node_and_then_upgraded
   - state: The MDS does not serve
     waits_for: Metadata that etcd has lost
     findings: [metadata_lost, metadata_outdated]
@@ -84,8 +105,8 @@ states:
   - state: A restore of the metadata does not end
     waits_for: Disks that are lost
     findings: [metadata_restoring]
-    remedy: Do what `curve metadata status` says
-    tests: [tests/unit/mds/test_restore.py::test_unresponsive_copyset_blocks_restore_unless_skipped]
+    remedy: Declare the disks lost, as `curve metadata status` says
+    tests: [tests/simulation/scenarios/test_rescue.py::test_rescue_lets_a_restore_of_the_metadata_finish]
   - state: The cluster stays degraded after such a restore
     waits_for: A review of the differences
     findings: [restore_findings]
