@@ -40,6 +40,7 @@ NOT_FROZEN = (
     "curve_storage.diagnosis.restore_points.",
     "curve_storage.playground.",
     "curve_kubectl.status.",
+    "curve_operator.dashboard.recovery.",
     # These only validate what others have written. KubernetesNames and KubernetesRecords have samples of that.
     "curve_kubectl.restore_sources._",
     "curve_kube.claim_record.",

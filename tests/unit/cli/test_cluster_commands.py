@@ -131,7 +131,7 @@ def test_extend_to_a_smaller_size_fails_and_to_the_same_size_succeeds(site: Site
     assert site.data("volume extend /a --size 2Gi")["size"] == 2 * GiB
 
 
-@pytest.mark.parametrize(("size", "suggested"), [("10G", "10Gi"), ("100Mi", "1Gi")])
+@pytest.mark.parametrize(("size", "suggested"), [("10G", "9537Mi"), ("100Ki", "1Mi")])
 def test_invalid_size_is_answered_with_one_that_works(site: Site, size: str, suggested: str) -> None:
     assert f"Ask for {suggested}" in site.curve(f"volume create /a --size {size}", 2)
     site.curve(f"volume create /a --size {suggested}")

@@ -34,7 +34,7 @@ def rescue(
     disks: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[DISK_OR_NODE]...",
+            metavar="DISK_OR_NODE",
             help="IDs, addresses or names of disks, or names of nodes. A name selects only disks that are down.",
         ),
     ] = None,

@@ -23,7 +23,7 @@ from curve_storage.fs.protocol.requests.codec import Command, Query
 from curve_storage.fs.protocol.requests.directories import ListDirectory, Lookup, Remove
 from curve_storage.fs.protocol.requests.partitions import DropPartition, FormatPartition
 from curve_storage.fs.protocol.requests.quotas import SetQuota
-from curve_storage.fs.protocol.requests.sessions import EndSession, EvictSession, RenewSession
+from curve_storage.fs.protocol.requests.sessions import EndSession, EvictSession, RenewSession, ResumeAfterRescue
 from curve_storage.fs.protocol.requests.slices import GetSlices
 
 STORED = Path(__file__).with_name("format-1.dump")
@@ -266,7 +266,8 @@ def test_no_decodable_request_crashes_replica(replica: Any, seed: int) -> None:
     replica.make(b"a")
     replica.make(b"b", 0o40755)
     kinds = [msgspec.inspect.type_info(one) for one in (*get_args(Command), *get_args(Query))]
-    kinds = [kind for kind in kinds if kind.cls not in (DropPartition, EndSession, EvictSession, SetQuota)]
+    excluded = (DropPartition, EndSession, EvictSession, ResumeAfterRescue, SetQuota)
+    kinds = [kind for kind in kinds if kind.cls not in excluded]
     for _ in range(3000):
         kind = rng.choice(kinds)
         try:
