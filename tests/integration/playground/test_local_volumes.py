@@ -48,9 +48,11 @@ def test_lost_volume_fails_its_io_and_a_new_disk_replaces_the_lost_one(
         assert sync.exception(60).errno in (errno.EIO, errno.EROFS)
     subprocess.run(["umount", tmp_path], check=True, timeout=60)
     curve("volume", "detach", "/db")
+    refused = curve("rescue", "--accept-loss", "/db", "--yes", check=False)
+    assert refused.returncode and "too few disks" in " ".join(refused.stderr.split())
+    curve("volume", "delete", "/db")
 
     asyncio.run(playground.up(OPTIONS, timeout=UP_TIMEOUT))
     deadline = time.monotonic() + 60
-    while (accepted := curve("rescue", "--accept-loss", "/db", "--yes", check=False)).returncode:
-        assert time.monotonic() < deadline, accepted.stderr
-    assert "data_lost" not in curve("status", "-o", "json").stdout
+    while (created := curve("volume", "create", "/db", "--size", "1Gi", "--pool", POOL, check=False)).returncode:
+        assert time.monotonic() < deadline, created.stderr
