@@ -220,7 +220,7 @@ def test_restore_of_the_metadata_continues_when_the_disk_is_declared_lost(is_rep
         device = await admin.open("/replicated")
         restore = asyncio.ensure_future(admin.restore_metadata(backup))
         if not is_replaced:
-            advice = f"curve rescue {admin.disk_id}"
+            advice = "If they are permanently lost: curve rescue"
             await admin.until("it waits", lambda: advice in admin.world.term().restore.status)
             await admin.give_up_disk()
         assert "copysets_skipped" in await asyncio.wait_for(restore, 30)
