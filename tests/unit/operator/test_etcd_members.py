@@ -14,7 +14,7 @@ from curve_operator.components.base import PlanContext
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import compute_budget
 from curve_operator.controllers.cluster.deletion import wipe_jobs
-from curve_operator.controllers.cluster.health import assess_health
+from curve_operator.controllers.cluster.health import assess_health, summarize
 from curve_operator.controllers.cluster.status import build_status
 from curve_operator.model.etcd_status import CORRUPT, NOSPACE
 from curve_operator.model.observed import NO_MDS
@@ -94,6 +94,7 @@ def test_etcd_is_not_bootstrapped_again_when_all_members_lose_data(start: Any) -
     etcd.world.mds = NO_MDS
     health, reasons = assess_health(etcd.world.observed(), etcd.plan, pool_created=True)
     assert health == "Unavailable" and "kubectl annotate" in reasons[0], "the first reason becomes the message"
+    assert summarize(etcd.world.settings, "Updating", health, ["a node"], reasons) == reasons[0]
 
 
 @pytest.mark.parametrize(("nodes", "meanwhile"), [(4, ["n0", "n1", "n3"]), (3, ["n0", "n0", "n1"])])

@@ -83,6 +83,9 @@ def summarize(settings: ClusterSettings, phase: str, health: str, waiting: list[
         return f"deletion is waiting: {waiting[0]}" if waiting else "the cluster is being deleted"
     if settings.problems:
         return settings.problems[0]
+    # No update can proceed without etcd, so the advice for it matters more than what the update waits for.
+    if phase == "Updating" and reasons and etcd.NO_QUORUM in reasons[0]:
+        return reasons[0]
     if phase not in ("Ready", "Unavailable") and waiting:
         return f"waiting for {waiting[0]}"
     if health == "Healthy":
