@@ -5,7 +5,8 @@ influence it.
 
 Fencing makes the storage reject a node's writes. It gives a block volume a new epoch, and a volume counts as unopened
 until its node has opened it in that epoch. A fenced file system mount disappears from the MDS's list. A running pod
-that uses an unopened volume, or a file system that its node no longer has mounted, therefore has a dead mount.
+that uses an unopened volume, or a file system that its node no longer has mounted, therefore has a dead mount. So
+has a pod from before a rescue of its file system, even if the node has mounted that again for another pod.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ MAX_RECHECK_INTERVAL = 300.0
 
 class _Mount(NamedTuple):
     node: str
-    filesystem: str
+    mount_id: int
 
 
 class _UnopenedVolume(NamedTuple):
@@ -67,7 +68,7 @@ class DeadMountRecovery:
         """
         now = self._cluster.clock.monotonic()
         nodes = inventory.nodes.values()
-        mounts = {_Mount(node.name, each.filesystem) for node in nodes for each in node.mounts}
+        mounts = {_Mount(node.name, each.id) for node in nodes for each in node.mounts}
         unopened = {
             _UnopenedVolume(node.name, each.id, each.epoch)
             for node in nodes
@@ -100,15 +101,15 @@ class DeadMountRecovery:
         inventory = await node_inventory.fetch_inventory(self._cluster, node_inventory.ONLY_UNOPENED)
         node = inventory.nodes.get(name, mds.HoldingNode())
         unopened = {each.id: each for each in node.volumes if not each.opened}
-        mounted = {each.filesystem for each in node.mounts}
+        mounted = {each.filesystem: each.rescued_ms / 1000 for each in node.mounts}
         # After a metadata restore, a recovered mount has no node until its next heartbeat, and no file system name
         # until that file system is adopted.
         unclaimed = {each.filesystem for each in inventory.unclaimed_mounts}
-        missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted
+        missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted.keys()
         # A missing mount that may be one of these is not treated as dead yet. One without a name could be any of them.
         doubtful = missing if "" in unclaimed else missing & unclaimed
         refused = False
-        for pod in pod_policy.with_dead_mounts(node_pods, unopened, mounted | doubtful):
+        for pod in pod_policy.with_dead_mounts(node_pods, unopened, mounted | dict.fromkeys(doubtful, 0.0)):
             if not pod.has_owner:
                 outcome = "The pod has no owner: delete and recreate it manually"
             elif await objects.delete_pod(pod, force=False):

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 
 from curve_csi.block import volume_id as block_id
 from curve_csi.fs import volume_id as fs_id
@@ -40,6 +41,7 @@ class Pod:
         filesystems: The names of the Curve file systems that it uses.
         has_owner: Whether a controller would recreate it.
         mounted: Whether its kubelet has mounted all its volumes.
+        mounted_at: Since when, as a Unix time by the node's clock, or None if that is unknown.
         terminating: Whether it is being deleted.
         stay_reason: Why it must not be moved off a lost node, or '' if it may be moved.
         job: Whether a Job owns it. The Job must then be told why the pod was deleted.
@@ -54,6 +56,7 @@ class Pod:
     filesystems: frozenset[str] = frozenset()
     has_owner: bool = True
     mounted: bool = True
+    mounted_at: float | None = None
     terminating: bool = False
     stay_reason: str = ""
     job: bool = False
@@ -118,6 +121,7 @@ def summarize_pod(
     owner = pod.metadata.controller.kind if pod.metadata.controller else ""
     # The kubelet creates the sandbox only after all volumes are mounted.
     sandbox = find_condition(pod.status.conditions, "PodReadyToStartContainers")
+    since = sandbox.last_transition_time if sandbox else ""
     return Pod(
         pod.namespace,
         pod.name,
@@ -126,6 +130,7 @@ def summarize_pod(
         frozenset(filesystems),
         has_owner=bool(owner),
         mounted=sandbox.status == "True" if sandbox else pod.status.phase == "Running",
+        mounted_at=datetime.fromisoformat(since).timestamp() if since else None,
         terminating=pod.is_deleting,
         stay_reason=_find_stay_reason(pod, owner, foreign, pools),
         job=owner == "Job",
@@ -216,7 +221,7 @@ def exclude_undeleted(original: Plan, undeleted: Collection[Pod]) -> Plan:
     )
 
 
-def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems: Collection[str]) -> list[Pod]:
+def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems: Mapping[str, float]) -> list[Pod]:
     """Return the pods whose kubelet has mounted something that the MDS considers fenced or released.
 
     Args:
@@ -224,14 +229,21 @@ def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems
             pod that mounted its volumes in between would look dead.
         unopened: The node's volumes that it has not opened since they were last attached or fenced. A pod that has
             mounted one of them therefore still uses a device from before the fencing.
-        filesystems: All file systems that the MDS lists as mounted on the node.
+        filesystems: All file systems that the MDS lists as mounted on the node, each with the Unix time at which a
+            rescue ended its earlier mounts, or 0. A pod from before that time does not use the present mount.
     """
+
+    def is_dead(pod: Pod, filesystem: str) -> bool:
+        if filesystem not in filesystems:
+            return True
+        return pod.mounted_at is not None and pod.mounted_at < filesystems[filesystem]
+
     return [
         pod
         for pod in pods
         if pod.mounted
         and not pod.terminating
-        and (any(each in unopened for each in pod.volumes) or any(each not in filesystems for each in pod.filesystems))
+        and (any(each in unopened for each in pod.volumes) or any(is_dead(pod, each) for each in pod.filesystems))
     ]
 
 

@@ -3496,19 +3496,23 @@ class HeldMount(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     FILESYSTEM_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    RESCUED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     filesystem: _builtins.str
     path: _builtins.str
+    rescued_ms: _builtins.int
+    """When a rescue ended the earlier mounts of its file system. 0 once that is accepted."""
     def __init__(
         self,
         *,
         id: _builtins.int = ...,
         filesystem: _builtins.str = ...,
         path: _builtins.str = ...,
+        rescued_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "id", b"id", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filesystem", b"filesystem", "id", b"id", "path", b"path", "rescued_ms", b"rescued_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

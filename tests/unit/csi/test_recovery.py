@@ -137,7 +137,7 @@ def test_failed_fence_blocks_only_pods_that_use_it() -> None:
 def test_mount_is_dead_when_running_pod_uses_it_but_mds_has_revoked_it() -> None:
     dead = [pod("fenced", [1]), pod("released", [], ["gone"])]
     others = [pod("well", [2], ["shared"]), pod("starting", [1], mounted=False), pod("ending", [1], terminating=True)]
-    assert pod_policy.with_dead_mounts(dead + others, {1}, {"shared"}) == dead
+    assert pod_policy.with_dead_mounts(dead + others, {1}, {"shared": 0.0}) == dead
     rebooted = {"phase": "Running", "conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}
     assert read(BLOCK).mounted and not read(BLOCK, status=rebooted).mounted
 

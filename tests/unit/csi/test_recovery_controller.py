@@ -267,6 +267,21 @@ async def test_mount_that_ended_before_the_controller_started_is_found(world: Fa
     assert not world.has_pod
 
 
+@pytest.mark.parametrize(("started", "is_kept"), [("00:00:50", False), ("00:01:10", True)])
+async def test_pod_from_before_a_rescue_is_restarted_although_its_node_has_mounted_again(
+    world: FakeCluster, started: str, is_kept: bool
+) -> None:
+    world.pod("fs")
+    sandbox = {"type": "PodReadyToStartContainers", "status": "True", "lastTransitionTime": f"1970-01-01T{started}Z"}
+    world.stored[f"{PODS}/pod"]["status"]["conditions"] = [sandbox]
+    world.hold("n1", mounts=[MOUNT])
+    await world.watch(world.dead_mounts, 30)
+    assert world.has_pod
+    world.hold("n1", mounts=[mds.HeldMount(id=8, filesystem="shared", rescued_ms=60_000)])
+    await world.watch(world.dead_mounts, 30)
+    assert world.has_pod == is_kept
+
+
 async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: FakeCluster) -> None:
     world.pod("block", name="protected")
     world.pod("block")

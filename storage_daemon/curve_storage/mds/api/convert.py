@@ -515,4 +515,6 @@ async def nodes(context: MdsContext, holdings: dict[str, NodeHoldings], silent: 
 def _held_mount(tables: Tables, mount: MountRecord) -> pb.HeldMount:
     # A file system that a restore has discovered has no record until an administrator adopts it.
     record = tables.filesystems.get(mount.filesystem)
-    return pb.HeldMount(id=mount.id, filesystem=record.name if record is not None else "", path=mount.path)
+    if record is None:
+        return pb.HeldMount(id=mount.id, path=mount.path)
+    return pb.HeldMount(id=mount.id, filesystem=record.name, path=mount.path, rescued_ms=record.rescued_ms)
