@@ -164,6 +164,7 @@ def test_cluster_is_rescued_from_one_node_and_then_upgraded(
     for node in lost:
         node.start()
     site.wait("the nodes have joined", lambda: len(box.get("nodes")["items"]) == len(box.nodes()))
+    site.wait("the replicas are rebuilt", lambda: (count := site.status()["copysets"])["healthy"] == count["total"] > 0)
     # This repeats the rescue, which must not affect the new disks of the same nodes.
     guides.follow(*GUIDE, arguments | {"kubectl delete": ":"})
     site.await_healthy()
