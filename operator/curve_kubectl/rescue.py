@@ -30,7 +30,8 @@ from curve_storage.cli.terminal import confirm, say
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, PermissionDenied
 
 _POLL_SECONDS = 2.0
-_PROBE_SECONDS = 30.0
+_PROBE_SECONDS = 90.0
+"""The time limit for asking the MDS from a pod. A node that rebuilds replicas can be slow to start a command."""
 
 
 def rescue_cluster(
