@@ -44,6 +44,7 @@ mkdir -p /data/$HOSTNAME; cd /data/$HOSTNAME; i=$(cat count 2> /dev/null || echo
 while i=$((i+1)); do seq $i $((i+2000)) > $i; echo $i > next; sync $i next; mv next count; sync .; sleep 1; done
 """
 CHECK_FILES = "cd /data/$HOSTNAME; for i in $(seq {count}); do seq $i $((i+2000)) | cmp - $i; done"
+CHECK_DATABASE = "pg_amcheck -h/tmp -Upostgres --install-missing --heapallindexed --schema=public postgres"
 BALANCED = "select sum(abalance) = (select sum(delta) from pgbench_history) from pgbench_accounts"
 
 
@@ -112,15 +113,7 @@ def verify(box: KubeCluster, expected: dict[str, Written], failed_at: float) -> 
         print(f"{name}: {old_rows} rows and {len(old_files.split())} files from before the failure are present")
         assert old_rows >= written.rows and len(old_files.split()) >= written.files
         assert query(box, name, BALANCED) == "t"
-        work.run(
-            f"pg-{name}-0",
-            "pg_amcheck",
-            "-h/tmp",
-            "-Upostgres",
-            "--install-missing",
-            "--heapallindexed",
-            "--schema=public",
-        )
+        work.run(f"pg-{name}-0", *CHECK_DATABASE.split())
         work.run(f"files-{name}-0", "sh", "-ec", CHECK_FILES.format(count=written.files))
 
 
