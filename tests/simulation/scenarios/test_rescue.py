@@ -19,10 +19,13 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.consensus.api import GroupStatus, Role
 from curve_storage.errors import FailedPrecondition, Fenced, NotFound
 from curve_storage.fs.admin import fsck, lifecycle
+from curve_storage.fs.client.cache.cached_file import ContentStamp
+from curve_storage.fs.client.cache.retained import filesystem_identity
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
-from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
+from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.mds.rescue.procedure import EPOCH_JUMP
 from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import filesystems_pb2
@@ -113,6 +116,19 @@ class Rescuer(Administrator):
             return all(each.epoch > EPOCH_JUMP and not each.rescue for each in copysets)
 
         await self.until("all copysets are rescued", is_rescued)
+
+    async def rescue_after(self, missed: Callable[[], Awaitable[object]]) -> None:
+        """Do something while the survivor is down, erase the other disks, and rescue the pool."""
+        others = self.disks[1:]
+        await asyncio.sleep(1)
+        self.stop(self.survivor)
+        await missed()
+        await self.lose(*others)
+        self.start(self.survivor)
+        self.replace(*others)
+        await asyncio.sleep(3)
+        await self.rescue(*others)
+        await self.until_rescued()
 
     async def accept(self, name: str) -> None:
         """Check that the only remaining problem is the report of `name`, and that accepting it ends that."""
@@ -479,6 +495,27 @@ def test_disks_that_work_are_refused_and_nothing_happens_by_itself() -> None:
         await site.expect({"/v": "abcd"})
 
     run(scenario)
+
+
+@slow
+def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
+        ino = await create_file(await site.mount(1), "file")
+        cache_keys = []
+
+        async def write(number: int, data: bytes) -> None:
+            mount = await site.mount(number)
+            inode = (await mount.execute(ino, Write(ino, [Slice(0, len(data), data=data)], 0))).inode
+            described = await site.call(site.mds.filesystems.Get, filesystems_pb2.NameRequest(name=FILESYSTEM))
+            cache_keys.append((filesystem_identity(described), ContentStamp.of(inode)))
+
+        await site.rescue_after(partial(write, 2, b"lost"))
+        await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        await write(3, b"good")
+        assert cache_keys[0] != cache_keys[1], "a node would serve the lost write from its cache"
+
+    run(scenario, files=True)
 
 
 CHECKS = {

@@ -38,7 +38,7 @@ class FilesystemRescue:
                 mounts = self._registry.mounts(record.id)
                 # The IDs are stored first, because the order to the survivor needs them even after a crash.
                 rescued = replace(record, ended_mounts=self._list_mounts(record), rescued_ms=max(1, context.now_ms()))
-                await context.state.commit(rescued)
+                await context.state.commit(replace(rescued, history=context.rng.getrandbits(63)))
                 async for batch in batches(mounts, MAX_CHANGES):
                     await context.state.commit(delete=batch)
                 context.on_event("filesystem_fenced", {"filesystem": record.name, "mounts": len(mounts)})

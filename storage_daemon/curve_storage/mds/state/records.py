@@ -640,6 +640,7 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
         ended_mounts: The mounts that its last rescue has ended.
         rescued_ms: As in `EntryRecord`.
+        history: A random number from its last rescue, which makes nodes discard their retained disk caches.
     """
 
     id: int
@@ -658,6 +659,7 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     key_version: int = 0
     ended_mounts: tuple[int, ...] = ()
     rescued_ms: int = 0
+    history: int = 0
 
     @property
     def key(self) -> str:

@@ -23,9 +23,9 @@ def filesystem_identity(filesystem: pb.Filesystem) -> str:
     """Return a string that identifies a file system across clusters and over time.
 
     Names and IDs can be reused, in this cluster or in another one, so the creation time and the random object prefix
-    are included.
+    are included. So is its history, because the versions of files that a rescue has lost are issued again.
     """
-    facts = f"{filesystem.id} {filesystem.created_ms} {filesystem.prefix}"
+    facts = f"{filesystem.id} {filesystem.created_ms} {filesystem.prefix} {filesystem.history}"
     return hashlib.blake2b(facts.encode(), digest_size=16).hexdigest()
 
 
