@@ -194,7 +194,7 @@ class LeaderTerm:
         self.rescue = RescueProcedure(
             self.context,
             transport,
-            VolumeRescue(self.context, caller, self.sessions, self.allocations, cuts, self.facts),
+            VolumeRescue(self.context, caller, self.sessions, self.allocations, cuts, self.facts, pending_clones),
             FilesystemRescue(self.context, self.filesystems),
         )
         self.heartbeats = HeartbeatHandler(

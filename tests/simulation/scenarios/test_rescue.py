@@ -518,6 +518,32 @@ def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one() -> 
     run(scenario, files=True)
 
 
+@slow
+def test_survivor_that_has_missed_clones_and_a_rollback_keeps_their_data() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await site.snapshot("/v@old")
+        await site.write("/v", "w..z")
+
+        async def missed() -> None:
+            await site.clone("/v@old", "/of-snapshot")
+            await site.clone("/v", "/of-volume")
+            await site.clone("/of-volume", "/of-clone")
+            await site.snapshot("/of-clone@new")
+            await site.rollback("/v@old")
+            await site.delete("/v@old")
+            await site.settle()
+
+        await site.rescue_after(missed)
+        await site.write("/of-clone", ".x..")
+        await site.expect({"/v": "abcd", "/of-snapshot": "abcd", "/of-volume": "wbcz"})
+        await site.expect({"/of-clone": "wxcz", "/of-clone@new": "wbcz"})
+        await site.accept("/v")
+        await site.check_nothing_leaks()
+
+    run(scenario)
+
+
 CHECKS = {
     "volumes": test_volumes_continue_from_a_lagging_survivor,
     "files": test_shared_files_continue_from_a_lagging_survivor,

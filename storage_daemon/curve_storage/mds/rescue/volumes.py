@@ -3,10 +3,10 @@
 The survivor may lack acknowledged writes, so no device or object server may continue with what it has cached. Each
 volume is treated as if its node had failed: it gets a new epoch, and its holder must attach it again.
 
-The survivor may also lack what the MDS has sent: allocations, the key and the list of snapshots (the *cut*). To
-*repair* a volume is to send these again. A snapshot that the survivor had missed then has its latest contents, which
-can differ from what a backup or a standby site has read. `EntryRecord.rescued_sn` therefore makes a comparison with an
-older snapshot report every block as changed.
+The survivor may also lack what the MDS has sent: allocations, the key, the list of snapshots (the *cut*), and a clone or
+a rollback. To *repair* a volume is to send these again. A snapshot that the survivor had missed then has its latest
+contents, which can differ from what a backup or a standby site has read. `EntryRecord.rescued_sn` therefore makes a
+comparison with an older snapshot report every block as changed.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.snapshots.pending_clones import PendingClones
 from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids, sharing
@@ -65,6 +66,7 @@ class VolumeRescue:
         allocations: ChunkAllocations,
         cuts: Cuts,
         facts: FactRecorder,
+        clones: PendingClones,
     ) -> None:
         self._context = context
         self._caller = caller
@@ -72,6 +74,7 @@ class VolumeRescue:
         self._allocations = allocations
         self._cuts = cuts
         self._facts = facts
+        self._clones = clones
 
     async def fence(self, copysets: Set[CopysetKey]) -> None:
         """Give the volumes of these copysets new epochs, and mark them as rescued. No copyset is contacted."""
@@ -126,6 +129,10 @@ class VolumeRescue:
         async with context.locks.hold(volume):
             if (entry := context.tables.entries.get(volume)) is None:
                 return
+            # A clone reads through its sources, so they go first.
+            sources = (context.tables.entries.get(each) for each, _sn in entry.sources if each != volume)
+            if any(each is not None and each.needs_repair for each in sources):
+                return
             copysets = context.tables.copysets_with_layers(volume)
             # The facts must say that the volume was rescued before the copysets' records stop saying so.
             await self._facts.record(volume, timeout)
@@ -137,6 +144,7 @@ class VolumeRescue:
             await self._announce_segments(entry, timeout)
             if entry.cut_version:
                 await self._cuts.send(self._cuts.current(entry), copysets, timeout)
+            await self._clones.repeat_last(entry, timeout)
             await context.state.commit(replace(entry, needs_repair=False))
 
     async def _announce_segments(self, entry: EntryRecord, timeout: float) -> None:

@@ -16,11 +16,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import groupby
 
 from msgspec.structs import replace
 
 from curve_storage.aio.pacing import batches
+from curve_storage.aio.tasks import gather_all
+from curve_storage.errors import SnapshotGone
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state.records import (
@@ -115,6 +118,25 @@ class PendingClones:
             await self._prepare_copysets(entry, timeout)
             await self._create_chunks(volume, pending, sources, segments, timeout)
             await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
+
+    async def repeat_last(self, entry: EntryRecord, timeout: float) -> None:
+        """Send a volume's last clone or rollback to the copysets that are being rescued, which may have missed it.
+
+        Chunks that have been cloned are not changed. The copysets must have the source's cut.
+        """
+        if entry.last_source is None or entry.last_source not in entry.sources:
+            return
+        done = PendingClone(*entry.last_source, entry.first_serial)
+        sources = self._tables.segments_at(done.volume, done.sn)
+
+        async def send(key: CopysetKey, request: CloneRequest) -> None:
+            # The successor of a lost copyset has neither the snapshot nor any data to clone.
+            with suppress(SnapshotGone):
+                await self._caller.request_all(MessageType.CLONE, {key: request}, timeout)
+
+        async for indices in batches(sorted(sources), SEGMENTS_PER_ROUND):
+            requests = _clone_requests(entry.id, done, (sources[index] for index in indices))
+            await gather_all([send(key, each) for key, each in requests.items() if key in self._tables.rescuing])
 
     async def _prepare_copysets(self, entry: EntryRecord, timeout: float) -> None:
         """Send a volume's epoch, key and cut to its copysets. Those that are new to it need them before its chunks."""

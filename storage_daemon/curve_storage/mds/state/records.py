@@ -192,6 +192,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         origin: What it was cloned from. Unlike `sources`, this remains after flattening.
         pending_clone: The clone or rollback that must be completed before the volume can be used.
         first_serial: The serial number of its last completed clone or rollback. None of its segments has a lower one.
+        last_source: The snapshot of that clone or rollback, as in `sources`. A rescue may have to repeat it.
         rollback_id: The ID of the last rollback request, which is used to recognize a retry.
         pending_restore: The instant restore that is filling the volume from a backup.
 
@@ -246,6 +247,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     data_key: WrappedKey | None = None
     key_version: int = 0
     properties: VolumeProperties = volume_properties.DEFAULT
+    last_source: tuple[int, int] | None = None
     needs_repair: bool = False
     rescued_sn: int = 0
     rescued_ms: int = 0
@@ -279,8 +281,10 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     def without_pending_clone(self) -> EntryRecord:
         """Return the volume as it is after its clone or rollback has reached all copysets."""
         status = CREATED if self.status == CLONING else self.status
-        serial = self.pending_clone.serial if self.pending_clone else self.first_serial
-        return msgspec.structs.replace(self, pending_clone=None, status=status, first_serial=serial)
+        entry = msgspec.structs.replace(self, pending_clone=None, status=status)
+        if (done := self.pending_clone) is None:
+            return entry
+        return msgspec.structs.replace(entry, first_serial=done.serial, last_source=(done.volume, done.sn))
 
     @property
     def key(self) -> str:

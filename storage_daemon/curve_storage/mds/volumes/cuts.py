@@ -57,8 +57,14 @@ class Cuts:
 
         The caller must hold the volume's lock.
         """
-        # `readable` means that the copysets must keep all the snapshot's data, whether or not users still see it.
-        live = [each.sn for each in self._context.tables.snapshots_of(entry.id) if each.readable]
+        tables = self._context.tables
+        # `readable` means that the copysets must keep all the snapshot's data, whether or not users still see it. The
+        # survivor of a rescue needs any other snapshot too, until it has the clones that it may have missed.
+        live = [
+            each.sn
+            for each in tables.snapshots_of(entry.id)
+            if each.readable or any(clone.needs_repair for clone in tables.dependants_of(each))
+        ]
         return Cut(entry.id, entry.cut_version, entry.sn, live)
 
     async def send(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float, hold_ms: int = 0) -> None:
