@@ -544,6 +544,20 @@ def test_survivor_that_has_missed_clones_and_a_rollback_keeps_their_data() -> No
     run(scenario)
 
 
+@slow
+def test_source_can_be_removed_after_the_survivor_has_missed_a_flattening() -> None:
+    async def scenario(site: Rescuer) -> None:
+        await site.create("/v", "abcd")
+        await site.clone("/v", "/clone")
+        await site.rescue_after(partial(site.flatten, "/clone"))
+        source = next(each.id for each in site.tables.entries.values() if each.name == "v")
+        await site.delete("/v")
+        await site.until("the source is removed", lambda: source not in site.tables.entries)
+        await site.expect({"/clone": "abcd"})
+
+    run(scenario)
+
+
 CHECKS = {
     "volumes": test_volumes_continue_from_a_lagging_survivor,
     "files": test_shared_files_continue_from_a_lagging_survivor,

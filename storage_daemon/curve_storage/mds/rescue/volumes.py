@@ -21,6 +21,7 @@ from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.pending_clones import PendingClones
+from curve_storage.mds.snapshots.usage import query_layers
 from curve_storage.mds.state.records import DELETING, EntryRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids, sharing
@@ -30,6 +31,7 @@ from curve_storage.mds.volumes.facts import FactRecorder
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.model.holder import ReplicationHolder
 from curve_storage.model.standby_content import Receiving, Reverting
+from curve_storage.wire.messages import MessageType
 
 _CONCURRENT_VOLUMES = 32
 
@@ -145,6 +147,9 @@ class VolumeRescue:
             if entry.cut_version:
                 await self._cuts.send(self._cuts.current(entry), copysets, timeout)
             await self._clones.repeat_last(entry, timeout)
+            # A survivor that has missed the flattening would never let the former sources be removed.
+            if entry.last_source is not None and not entry.sources:
+                await query_layers(context.tables, self._caller, volume, MessageType.FLATTEN, timeout)
             await context.state.commit(replace(entry, needs_repair=False))
 
     async def _announce_segments(self, entry: EntryRecord, timeout: float) -> None:
