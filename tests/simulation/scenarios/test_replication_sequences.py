@@ -108,6 +108,11 @@ def test_sites_become_equal_after_a_rescue_has_made_their_common_point_differ(
         leader = next(each for each in site.world.mds if each.daemon._term is term)
         site.do(term.rescue._volumes.fence(term.context.tables.copysets.keys()), leader.process)
         a.write(data="b...")
+        if rescued == "primary":
+            a.sleep(40)
+            assert b.read_point() == FIRST, "the standby's copy was replaced with data that nobody has checked"
+            assert "curve rescue --accept" in a.status().message
+            a.call(a.admin.mds.topology.AcceptRescue, mds_pb2.Empty())
         b.until(lambda: b.read_point().get("data") == "baax", 60, 2)
 
 

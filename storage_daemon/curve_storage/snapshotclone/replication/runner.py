@@ -378,6 +378,8 @@ class Runner:
                 self._schedule.note_taken(began)
             case actions.Send():
                 self.exchange.check_read()
+                if self.peer and self.peer.points:
+                    site_facts.check_rescue_accepted(local)
                 # Record this first, so that the state names the point even if it is deleted while the peer has it.
                 await local.save(local.record.with_sent_point(action.point))
                 self.transfer = sender = Sender(local, self.bucket, self._transfer_state, self._note_progress)

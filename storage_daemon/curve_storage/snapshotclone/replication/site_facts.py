@@ -10,6 +10,7 @@ is incomplete. `local.all_points` has both.
 
 from __future__ import annotations
 
+from curve_storage.errors import FailedPrecondition
 from curve_storage.model.standby_content import AtPoint, PointId
 from curve_storage.snapshotclone.replication.volumes import LocalVolumes
 
@@ -57,6 +58,17 @@ def needs_full_copy(local: LocalVolumes) -> bool:
     """Return whether this is a standby whose newest point may have lost writes in a rescue of its copysets."""
     snapshots = local.points[max(local.points)].snapshots.values() if local.points else ()
     return local.record.settings.role == "standby" and any(each.predates_rescue for each in snapshots)
+
+
+def check_rescue_accepted(local: LocalVolumes) -> None:
+    """Refuse to send while a volume may have lost writes in a rescue, because the other site may still have those."""
+    volumes = (local.volumes.get(each.volume_id) for each in local.record.active.values())
+    if rescued := [each.path for each in volumes if each is not None and each.rescued_ms]:
+        raise FailedPrecondition(
+            "cannot send a recovery point: the volume was rescued, and the other site may have writes that it lacks",
+            where=rescued[0],
+            todo="Fail over to the other site, or check the volume and run: curve rescue --accept",
+        )
 
 
 def has_lost_volume(local: LocalVolumes) -> bool:
