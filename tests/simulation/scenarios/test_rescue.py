@@ -30,6 +30,7 @@ from curve_storage.mds.rescue.procedure import EPOCH_JUMP
 from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.replica_server.copysets import _write_damage_marker
 from curve_storage.rpc import holder_messages
 from curve_storage.units import BLOCK_SIZE, GiB, KiB
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_to_end
@@ -554,6 +555,33 @@ def test_source_can_be_removed_after_the_survivor_has_missed_a_flattening() -> N
         await site.delete("/v")
         await site.until("the source is removed", lambda: source not in site.tables.entries)
         await site.expect({"/clone": "abcd"})
+
+    run(scenario)
+
+
+@slow
+def test_loss_of_a_minority_is_no_consent_to_a_later_rescue() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, second, third = site.disks
+        await site.create("/v", "abcd")
+        await site.lose(third)
+        assert not (await site.rescue(third)).volumes
+        await asyncio.sleep(10)
+        copysets = second.server.copysets
+        for group in copysets.by_group:
+            second.process.loop.later(0, partial(_write_damage_marker, copysets.path(group), "a bit has flipped"))
+        await asyncio.sleep(1)
+        site.crash(second.process)
+        await asyncio.sleep(15)
+        assert not site.tables.rescued_volumes, "a volume was rescued although nobody has asked for it"
+        assert second.server.copysets.damaged
+        assert "curve rescue" in site.reasons()["copyset_unavailable"]
+
+        assert [each.name for each in (await site.rescue(third)).volumes] == ["/v"]
+        await site.until_rescued()
+        site.replace(third)
+        await site.accept("/v")
+        await site.expect({"/v": "abcd"})
 
     run(scenario)
 

@@ -131,13 +131,17 @@ async def _check_unheard(context: MdsContext, transport: Transport, silent: set[
 
 
 async def declare_lost(context: MdsContext, members: Iterable[int]) -> None:
-    """Durably and permanently declare chunkservers lost, and discard their reports. Safe to repeat."""
+    """Durably and permanently declare chunkservers lost, and discard their reports.
+
+    Repeating it permits a rescue of the copysets that have lost their quorum since.
+    """
     tables = context.tables
     async with context.topology_lock:
-        new = sorted(set(members) - tables.lost)
-        known = (tables.chunkservers.get(each) or _unknown_disk(context, each) for each in new)
+        named = sorted(members)
+        new = [each for each in named if each not in tables.lost]
+        known = (tables.chunkservers.get(each) or _unknown_disk(context, each) for each in named)
         # Without an address, no client is sent to the disk any more.
-        records = [replace(each, admin=RETIRED, lost=True, address="") for each in known]
+        records = [replace(each, admin=RETIRED, lost=True, is_loss_handled=False, address="") for each in known]
         await context.state.commit_in_batches(records)
     for member in new:
         if context.monitor.has_reported(member):

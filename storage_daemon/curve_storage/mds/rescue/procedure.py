@@ -86,9 +86,11 @@ class RescueProcedure:
         """Take the steps that are possible now."""
         tables = self._context.tables
         is_restoring = tables.restore is not None
-        if tables.lost:
+        if declared := [each for each in sorted(tables.lost) if not tables.chunkservers[each].is_loss_handled]:
             await self._choose_survivors()
             await self._give_up_copysets()
+            if not (is_restoring or tables.rescuing):
+                await self._end_declarations(declared)
         if is_restoring:
             await self._set_fenced(self._list_pending(is_fenced=True), is_fenced=False)
         elif unfenced := self._list_pending(is_fenced=False):
@@ -98,6 +100,28 @@ class RescueProcedure:
         await self._build_orders(self._list_pending(is_fenced=not is_restoring))
         if not is_restoring:
             await self._finish(await self._volumes.repair_all())
+
+    async def _end_declarations(self, declared: Sequence[int]) -> None:
+        """Mark the loss of these chunkservers as handled, if all copysets that have a lost member have a quorum.
+
+        Such a member stays until there is a disk to replace it. If another replica is damaged meanwhile, only the
+        administrator may decide to rescue the copyset or to give it up.
+        """
+        context = self._context
+        tables = context.tables
+        async for key in cooperatively(
+            sorted(find_suspect_copysets(tables, context.monitor, context.clock.monotonic()))
+        ):
+            assessor = Assessor(tables, context.monitor, tables.lost, context.clock.monotonic())
+            if (
+                key in tables.copysets
+                and assessor.is_affected(key)
+                and assessor.assess(key).outcome is not Outcome.QUORUM
+            ):
+                return
+        async with context.topology_lock:
+            handled = [replace(tables.chunkservers[each], is_loss_handled=True) for each in declared]
+            await context.state.commit_in_batches(handled)
 
     def _list_pending(self, *, is_fenced: bool) -> dict[CopysetKey, PendingRescue]:
         tables = self._context.tables

@@ -473,6 +473,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         first_process_id: The ID of the first of those, or 0 if it is the first.
         name: The daemon's configured name. An empty disk in the place of this one registers with the same.
         lost: An administrator has declared the disk lost, which cannot be undone. It is also retired; see `rescue`.
+        is_loss_handled: No copyset has needed a rescue any more since that declaration, so it permits no further one.
     """
 
     id: int
@@ -499,6 +500,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     first_process_id: int = 0
     name: str = ""
     lost: bool = False
+    is_loss_handled: bool = False
 
     @property
     def disk_id(self) -> int:
