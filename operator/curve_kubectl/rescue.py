@@ -142,7 +142,7 @@ def choose_survivor(status: ClusterStatus, lost: Collection[str]) -> str:
     """Return the member from which etcd must be restarted, or "" if it need not be, or none is known to run yet.
 
     Raises:
-        FailedPrecondition: All members were on the `lost` nodes.
+        FailedPrecondition: All members were on the `lost` nodes, or too few of them to justify a restart.
     """
     if status.etcd_outage is None:
         return ""
@@ -156,7 +156,16 @@ def choose_survivor(status: ClusterStatus, lost: Collection[str]) -> str:
         )
     survivors = [name for name in status.etcd_outage.survivors if name in remaining]
     # A majority that is running forms a quorum by itself.
-    return survivors[0] if 0 < 2 * len(survivors) <= len(voters) else ""
+    if not 0 < 2 * len(survivors) <= len(voters):
+        return ""
+    # A member with a PersistentVolumeClaim has no node that could be named.
+    awaited = [each.node for each in voters if each.node and each.name in remaining and each.name not in survivors]
+    if lost and 2 * (len(survivors) + len(awaited)) > len(voters):
+        raise FailedPrecondition(
+            f"cannot rescue etcd, because it needs members on nodes that are not named as lost: {', '.join(awaited)}",
+            todo="Start those nodes, or name them too. If only etcd's data is lost there: kubectl curve rescue",
+        )
+    return survivors[0]
 
 
 def _order_restart(

@@ -78,6 +78,12 @@ def test_loss_of_all_members_needs_a_backup() -> None:
         rescue.choose_survivor(ClusterStatus.model_validate(status_with("a")), ["na", "nb", "nc"])
 
 
+@pytest.mark.parametrize("lost", ["nb", "nb mistyped", "7"])
+def test_etcd_is_not_restarted_if_nodes_that_are_not_named_can_restore_its_majority(lost: str) -> None:
+    with pytest.raises(FailedPrecondition, match=r"not named as lost: .*nc"):
+        rescue.choose_survivor(ClusterStatus.model_validate(status_with("a")), lost.split())
+
+
 def test_restart_is_ordered_once_after_the_operator_has_noticed_the_outage() -> None:
     kubectl = ScriptedKubectl(status_with(None), status_with("a"), status_with("a"), status_with("a", "ad"))
     rescue.wait_for_mds(kubectl, ["nb", "nc"], is_confirmed=True, timeout=60)
