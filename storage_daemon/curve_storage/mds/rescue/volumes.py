@@ -3,7 +3,7 @@
 The survivor may lack acknowledged writes, so no device or object server may continue with what it has cached. Each
 volume is treated as if its node had failed: it gets a new epoch, and its holder must attach it again.
 
-The survivor may also lack what the MDS has sent: allocations, the key, the list of snapshots (the *cut*), and a clone or
+The survivor may also lack what the MDS has sent: allocations, the key, the list of snapshots (the *cut*), a clone or
 a rollback. To *repair* a volume is to send these again. A snapshot that the survivor had missed then has its latest
 contents, which can differ from what a backup or a standby site has read. `EntryRecord.rescued_sn` therefore makes a
 comparison with an older snapshot report every block as changed.
