@@ -31,7 +31,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from curve_storage import errors
 
-PREVIOUS_COMMIT = "16d5623454d719d66e2e284a02e0a8126ab72725"
+PREVIOUS_COMMIT = "0202d8e7338d29f038e3fc0db297bde8ee0c9add"
 """The commit of the previous build. "Mixed versions" in docs/development/testing.md explains when to change it."""
 
 ROOT = Path(__file__).resolve().parents[2]
