@@ -57,7 +57,9 @@ def _list_filesystems(state: ClusterState) -> dict[str, Volume]:
             kind=FILE,
             shared=True,
             nodes=sorted({mount.node for mount in filesystem.mounts if mount.node}),
-            placement=_union([filesystem.placement, *(each.placement for each in _backing_volumes(state, filesystem))]),
+            placement=_union(
+                [filesystem.placement, *(each.placement for each in list_backing_volumes(state, filesystem))]
+            ),
             encrypted=filesystem.encrypted,
         )
     for scrape, series, _ in state.select("curve_fs_inflight_requests"):
@@ -67,7 +69,7 @@ def _list_filesystems(state: ClusterState) -> dict[str, Volume]:
     return by_path
 
 
-def _backing_volumes(state: ClusterState, filesystem: Filesystem) -> list[Volume]:
+def list_backing_volumes(state: ClusterState, filesystem: Filesystem) -> list[Volume]:
     """Return the block volumes in which object servers may keep the contents of a file system's files.
 
     The `store` of such a volume has the form FILESYSTEM[.NUMBER], and names the file system for which it was made. It

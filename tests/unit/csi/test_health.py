@@ -18,6 +18,7 @@ POOLS = [mds.Pool(id=number, name=name) for number, name in enumerate(("default"
         (mds.Reason(code="local_volumes_unavailable", pool_id=3, volume_ids=[3]), {"local@b"}),
         (mds.Reason(code="data_lost", pool_id=1, volume_ids=[1]), {"default"}),
         (mds.Reason(code="files_lost"), {"files"}),
+        (mds.Reason(code="data_rescued"), {"files"}),
         (mds.Reason(code="collecting_reports"), {"default", "files", "local@a", "local@b"}),
     ],
 )
