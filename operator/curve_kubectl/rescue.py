@@ -39,8 +39,8 @@ def rescue_cluster(
     lost: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[NODE_OR_DISK]...",
-            help="Names of lost nodes, or IDs of lost disks. Without any, list the disks that are down.",
+            metavar="[DISK_OR_NODE]...",
+            help="IDs of lost disks, or names of lost nodes. A name selects only disks that are down.",
             show_default=False,
         ),
     ] = None,
@@ -60,6 +60,8 @@ def rescue_cluster(
     """Declare nodes or disks permanently lost, and rebuild etcd and the data from what is left.
 
     The survivors may lack the last writes. The command shows what is affected, and asks before each change.
+
+    Without arguments, this restarts etcd if it has lost its majority, and lists the disks that are down.
     """
     kubectl: Kubectl = context.obj
     lost = lost or []
@@ -128,7 +130,7 @@ def wait_for_mds(kubectl: Kubectl, lost: Collection[str], *, is_confirmed: bool,
 
 
 def _find_cluster(kubectl: Kubectl) -> CurveCluster | None:
-    """Return the cluster of the namespace, or None if its etcd is not the operator's to restart."""
+    """Return the CurveCluster of the namespace, or None if it has none. Raises FailedPrecondition for several."""
     clusters = kubectl.list_optional(CurveCluster, kubectl.namespace)
     if len(clusters) > 1:
         raise FailedPrecondition(
