@@ -19,8 +19,8 @@ _CLOCK_TOLERANCE_MS = 86_400_000
 class Recency(NamedTuple):
     """The sort key that puts the newest source last.
 
-    A source that was made while a clock was ahead would count as the newest for a long time. Its time is therefore not
-    `plausible`, and it comes first.
+    A source that was made while a clock was ahead would count as the newest for a long time. It therefore has
+    `is_plausible` unset, and comes first.
     """
 
     is_plausible: bool

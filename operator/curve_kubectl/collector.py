@@ -126,13 +126,13 @@ class Collector:
         try:
             containers = self.kubectl.list_containers(self.pods)
             asked = {each.pod for each in containers}
-            is_hopeless = {pod.spec.node_name for pod in self.pods if pod.name in asked} <= self._suspect_nodes
+            are_all_suspect = {pod.spec.node_name for pod in self.pods if pod.name in asked} <= self._suspect_nodes
             answer = processes.execute_in_any(
                 self.kubectl.options,
                 containers,
                 ["curve", "state"],
                 is_good=has_status,
-                timeout=_SUSPECT_COMMAND_SECONDS if is_hopeless else _COMMAND_SECONDS,
+                timeout=_SUSPECT_COMMAND_SECONDS if are_all_suspect else _COMMAND_SECONDS,
                 patience=_PATIENCE_SECONDS,
             )
         except CurveError as error:

@@ -50,4 +50,5 @@ def load(kubectl: Kubectl) -> dict[tuple[str, str], ClaimRecord]:
 
 
 def forget(kubectl: Kubectl, record: ClaimRecord) -> None:
+    """Delete the stored record of a PVC, if there is one."""
     kubectl.delete(Lease, _lease_name(record))

@@ -182,7 +182,7 @@ def select(found: Findings, request: Request, find_uid: Callable[[str], str] = l
         other = restores.get((origin.namespace, origin.name))
         if request.to in ("", origin.namespace) and (other is None or _find_origin(found, request, other)):
             restores[origin.namespace, origin.name] = Restore(origin, origin.namespace)
-    # Its PersistentVolume would still bind to the PVC, which would then look restored.
+    # The PersistentVolume of a purged volume would still bind to the PVC, which would then look restored.
     for each in filter(request.admits, found.purged):
         if request.to in ("", each.namespace):
             restore = restores[each.namespace, each.name] = Restore(each, each.namespace)
@@ -314,7 +314,7 @@ def check_obstacles(kubectl: Kubectl, restores: Sequence[Restore]) -> None:
     planned = [each for each in restores if each.result == "planned"]
     volumes = kubectl.list(PersistentVolume) if planned else []
     reserved = [each for each in volumes if not claim_ref_of(each).uid]
-    # Such a volume is no source, because it may be another driver's, or be lent to a pod that copies it.
+    # The volume of an unfinished migration is no source: it may be another driver's, or be in use by the copying pod.
     migrating = {
         each.metadata.labels.get(MIGRATION_KEY): each.name
         for each in volumes

@@ -71,7 +71,7 @@ def search(
         with _explaining_failure(Kind.TRASH):
             _add_trash(found, curve, drivers, namespace)
     by_handle = {each.handle: each for each in found.sources}
-    volume_exists = _check_existence_with(curve)
+    volume_exists = _build_existence_check(curve)
     for volume in volumes:
         # An interrupted restore may have created the PersistentVolume of a volume that is still in the trash.
         if volume.handle not in by_handle:
@@ -97,7 +97,7 @@ def search(
     return found
 
 
-def _check_existence_with(curve: Curve) -> Callable[[str], bool]:
+def _build_existence_check(curve: Curve) -> Callable[[str], bool]:
     """Return a function that tells whether the volume with a CSI ID exists outside the trash."""
 
     @cache

@@ -296,7 +296,7 @@ def _guess_record(namespace: str, name: str, *, shared: bool, volume_mode: str =
 def complete_backups(backups: Sequence[Source], others: Sequence[Source], now: datetime) -> list[Source]:
     """Return the backups, with the PVC's record and the namespace's UID for each manual one if other sources tell them.
 
-    The best witness is a source of the same volume. Otherwise, the time of the backup may show its namespace.
+    They are preferably taken from a source of the same volume. Otherwise, the backup's time may show its namespace.
     """
     now_ms = to_milliseconds(now)
     histories: dict[tuple[str, str], NamespaceHistory] = defaultdict(NamespaceHistory)

@@ -16,7 +16,7 @@ from curve_operator import names
 from curve_storage.cli.output import size, styled_state
 from curve_storage.diagnosis.causes import fold, name_only_claims
 from curve_storage.diagnosis.findings import derive_findings
-from curve_storage.diagnosis.kube import Condition
+from curve_storage.diagnosis.kube import NEGATIVE_CONDITIONS, Condition
 from curve_storage.diagnosis.model import ClusterState, Status
 from curve_storage.diagnosis.pool_usage import PoolUsage, list_pool_usage
 from curve_storage.diagnosis.rates import measure
@@ -26,14 +26,7 @@ from curve_storage.units import format_size
 
 _ACTIVITY_CONDITIONS = ("Progressing", "Reconciling")
 """The conditions that only say whether work is going on. Neither of their values is a problem."""
-_NEGATIVE_CONDITIONS = (
-    "Stalled",
-    "DisksRemoved",
-    "MetaserversRemoved",
-    "DisksRefused",
-    "RolloutBlocked",
-    "DeletionBlocked",
-)
+_NEGATIVE_CONDITIONS = ("Stalled", *NEGATIVE_CONDITIONS)
 """The conditions that report a problem when True. All others do so when False."""
 
 

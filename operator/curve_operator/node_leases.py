@@ -1,4 +1,4 @@
-"""Tell a diagnosis which kubelets have stopped, long before Kubernetes marks their nodes as not ready."""
+"""Find the kubelets that have stopped renewing their Leases, before Kubernetes marks their nodes as not ready."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _OVERDUE_FRACTION = 0.35
 async def with_renewals(kube: KubeClient, records: Kubernetes) -> Kubernetes:
     """Return the records with `renews_lease` set in each node. It is None if the Leases cannot be read."""
     renewing: dict[str, bool] = {}
-    # A Lease is only one of several witnesses, so a diagnosis goes on without it.
+    # A diagnosis has other signs of a node's failure, so it continues without the Leases.
     with suppress(CurveError, TimeoutError):
         async with asyncio.timeout(_TIMEOUT_SECONDS):
             renewing = judge_leases(await kube.list_all(Lease, _NAMESPACE), time.time())

@@ -55,7 +55,7 @@ def choose_labels(volumes: list[PersistentVolume], drivers: Mapping[str, str], c
                 shared = fs_id.parse(volume.handle)
                 # The handle of a manually created PersistentVolume names no cluster.
                 if shared.cluster in ("", cluster_id):
-                    # DeleteVolume is storing the name of the PVC for the trash.
+                    # Leave a volume that is being deleted alone, because DeleteVolume labels it for the trash.
                     is_reclaimed = not _claim_of(volume) and volume.spec.persistent_volume_reclaim_policy == "Delete"
                     wanted.setdefault((shared.filesystem, shared.directory), {} if is_reclaimed else labels)
     return wanted

@@ -93,7 +93,7 @@ async def _list_leases(channel: aio.Channel) -> list[int]:
     return [each.ID for each in reply.leases]
 
 
-async def _mark(settings: ClusterSettings, channel: aio.Channel) -> None:
+async def _mark_rolled_back(settings: ClusterSettings, channel: aio.Channel) -> None:
     """End every leadership term, and ask the next MDS leader to restore the metadata from the disks."""
     await rpc.KVStub(channel).Put(rpc.PutRequest(key=_rolled_back_key(settings)), timeout=CHANGE_TIMEOUT)
     for lease in await _list_leases(channel):
@@ -181,7 +181,7 @@ async def _send_change(settings: ClusterSettings, observed: ObservedCluster, act
     try:
         async with _channel(settings, observed, address) as channel:
             if action.step == "mark":
-                await _mark(settings, channel)
+                await _mark_rolled_back(settings, channel)
                 return True
             cluster = rpc.ClusterStub(channel)
             maintenance = rpc.MaintenanceStub(channel)

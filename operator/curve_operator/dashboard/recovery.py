@@ -149,7 +149,7 @@ class CommandRecovery:
         """Begin to restore a PVC. Raises FailedPrecondition if too many restores, or one of that PVC, are running."""
         running = [each for each in self.runs if not each.result]
         if any(each.claim == action.target for each in running):
-            raise FailedPrecondition(f"{action.target} is already being restored")
+            raise FailedPrecondition(f"{action.target} is already being restored", todo="Wait for that restore to end")
         if len(running) >= MAX_RUNNING:
             raise FailedPrecondition(
                 f"cannot restore {action.target}: {MAX_RUNNING} restores are running",

@@ -182,7 +182,7 @@ class _Rollout:
             self.plan.add(Delete(Pod, pod.name, why, pod.metadata.resource_version))
 
     def update_stopped(self, manifest: Manifest) -> None:
-        """Update a workload that is down. If its pod still has a node, it may recover there, as no successor could."""
+        """Update a workload that is down, unless no new pod could start. The old pod may still recover on its node."""
         self.plan.updating |= not self.independence
         if self._may_stop(manifest):
             self.plan.add(Apply(manifest, f"{_name(manifest)} is not running, so it is updated immediately"))
@@ -203,11 +203,11 @@ class _Rollout:
                 due.append(members)
                 continue
             self._report(obstacle)
-            # Daemons that share data with one on a failed node cannot be spared, so it is not passed over.
+            # A failed node is not passed over, because restarting the other replicas could cost the quorum.
             if obstacle.reason is ObstacleReason.NODE_NOT_READY and not self.independence:
                 gate = gate or obstacle.cause
                 due.append(members)
-            # Daemons of consecutive releases work together, but a whole component is not left behind.
+            # The next component may be updated while single daemons stay behind, but not while a whole one does.
             is_finished &= _has_own_disk(members[0])
         if not due:
             return is_finished

@@ -25,8 +25,6 @@ log = logs.get("curve_operator.status.publisher")
 
 S = TypeVar("S", ClusterStatus, FilesystemStatus)
 
-NEGATIVE_CONDITIONS = {"DisksRemoved", "MetaserversRemoved", "DisksRefused", "RolloutBlocked", "DeletionBlocked"}
-"""The conditions that indicate a problem when True. All others indicate one when False."""
 _CONDITION_STATUS: dict[bool | None, ConditionStatus] = {True: "True", False: "False", None: "Unknown"}
 
 

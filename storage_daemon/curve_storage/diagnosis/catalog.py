@@ -29,7 +29,7 @@ class Entry(msgspec.Struct, kw_only=True, frozen=True, forbid_unknown_fields=Tru
         headline: The summary with a `{}` for the name of one object, and optionally its form for several.
         scope: "claim" for a problem of a single PVC, which is usually for its owner to resolve, or "cluster".
         explains: The kinds of findings that it can cause.
-        leads: Whether it is listed before all others, because it also causes passing ones that cannot be traced to it.
+        leads: Whether it is listed first, because it also causes transient findings that cannot be traced to it.
         detail: What the documentation adds to the summary. `docs/generate.py` fills in its `{placeholders}`.
         remedy: What to do. It may contain Markdown links, which only the documentation shows.
         thresholds: The limits at which both the diagnosis and the alert rules report it.

@@ -65,7 +65,7 @@ def assess_impact(state: ClusterState, target: str) -> Impact:
 
 
 def _estimate_use(state: ClusterState) -> dict[int, int]:
-    """Return the used bytes of each disk by ID. Where they are unknown, those of its peers serve, if any are known."""
+    """Return the used bytes of each disk by ID. Unknown ones are estimated from the disk's peers, or left out."""
     used = {disk.id: disk.used for disk in state.disks if disk.used is not None}
     per_copyset = {disk.id: disk.used // max(disk.copysets, 1) for disk in state.disks if disk.used is not None}
     for disk in state.disks:

@@ -9,6 +9,8 @@ from msgspec import Struct
 SNAPSHOT: Final = "snapshot"
 BACKUP: Final = "backup"
 CORDON: Final = "node.kubernetes.io/unschedulable:NoSchedule"
+NEGATIVE_CONDITIONS: Final = ("DisksRemoved", "MetaserversRemoved", "DisksRefused", "RolloutBlocked", "DeletionBlocked")
+"""The conditions of Curve's resources that report a problem when they are True."""
 
 
 class Schedule(Struct, kw_only=True):

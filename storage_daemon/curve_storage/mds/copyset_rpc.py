@@ -68,14 +68,14 @@ class CopysetLocation:
         members: The address of each member, or "" if it is unknown.
         leader: The presumed leader, or 0 if it is unknown.
         is_local: It belongs to a local pool.
-        is_lost: It is local and its replica is known to be out of service, so requests fail without waiting.
+        is_down: It is local and its replica is known to be out of service, so requests fail without waiting.
         is_given_up: It had no surviving replica, and will never answer again. See `topology.lost_copysets`.
     """
 
     members: dict[int, str]
     leader: int
     is_local: bool = False
-    is_lost: bool = False
+    is_down: bool = False
     is_given_up: bool = False
 
 
@@ -210,8 +210,10 @@ class CopysetCaller:
         while True:
             target = self._locate(key)
             if target.is_given_up:
-                raise DataLost("all replicas were on lost disks", where=f"copyset {key[0]}/{key[1]}")
-            if target.is_lost:
+                raise DataLost(
+                    "all replicas were on lost disks", where=f"copyset {key[0]}/{key[1]}", todo="See `curve rescue`"
+                )
+            if target.is_down:
                 raise Unavailable(
                     "the local disk with the only replica is out of service",
                     where=f"copyset {key[0]}/{key[1]}",

@@ -21,7 +21,7 @@ from curve_operator.model.actions import ConditionUpdate, Plan
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import zone_spread
-from curve_operator.status.publisher import NEGATIVE_CONDITIONS
+from curve_storage.diagnosis.kube import NEGATIVE_CONDITIONS
 
 
 def find_phase(

@@ -66,7 +66,6 @@ async def observe(
     nodes = [replace(node, ready=False, ready_since=None) if node.name in compromised else node for node in nodes]
     mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
     service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
-    # During a deletion, the MDS is also asked for the names of some volumes, to show what blocks it.
     view, mds_errors, service_errors = await asyncio.gather(
         _observe_mds(mds, settings, objects),
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),

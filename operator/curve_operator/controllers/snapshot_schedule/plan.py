@@ -85,7 +85,7 @@ def plan_schedule(resource: CurveSnapshotSchedule, observed: Observed, now: date
     made_room = {each.name: room for each in local if (room := retention.make_room(histories[each.volume], ages))}
     delete, note = _apply_minimum_age(_find_expired(spec, observed, histories, made_room, ages), observed, ages)
     problems = [
-        *_find_dead_ends(histories, observed, newest),
+        *_find_blocking_snapshots(histories, observed, newest),
         *_find_problems(spec, observed, newest, status.last_schedule_time),
     ]
     summary = {
@@ -191,7 +191,9 @@ def _has_clock_jumped(status: ScheduleStatus, now: datetime) -> bool:
     return status.next_schedule_time < timestamp(now - _MAX_RUN_DELAY)
 
 
-def _find_dead_ends(histories: Histories, observed: Observed, newest: Sequence[ScheduledSnapshot]) -> Iterator[str]:
+def _find_blocking_snapshots(
+    histories: Histories, observed: Observed, newest: Sequence[ScheduledSnapshot]
+) -> Iterator[str]:
     """Yield the remedy for each PVC whose only snapshot has reached the limit on space, and so prevents any other.
 
     The schedule does not delete that snapshot itself. It may be the last copy of data that was overwritten by mistake.

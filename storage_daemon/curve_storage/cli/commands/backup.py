@@ -23,11 +23,7 @@ from rich.text import Text
 
 from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
-from curve_storage.cli.commands.s3_options import (
-    NO_S3_FLAGS,
-    S3Flags,
-    with_s3_flags,
-)
+from curve_storage.cli.commands.s3_options import NO_S3_FLAGS, S3Flags, with_s3_flags
 from curve_storage.cli.commands.volume import EncryptedOption, parse_labels, short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds, snapshot_ref, volume_ref
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, show_rows, size, styled_state

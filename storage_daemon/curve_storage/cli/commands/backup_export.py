@@ -13,11 +13,7 @@ import typer
 from rich.console import Console
 
 from curve_storage.cli.commands.filesystem_tools import EXIT_DAMAGED
-from curve_storage.cli.commands.s3_options import (
-    NO_S3_FLAGS,
-    S3Flags,
-    with_s3_flags,
-)
+from curve_storage.cli.commands.s3_options import NO_S3_FLAGS, S3Flags, with_s3_flags
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import OutputOption
 from curve_storage.cli.output import Column, Format, format_timestamp, print_trimmed, show, size, table

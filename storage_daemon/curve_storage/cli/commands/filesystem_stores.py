@@ -20,12 +20,7 @@ import typer
 from rich.text import Text
 
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
-from curve_storage.cli.commands.s3_options import (
-    NO_S3_FLAGS,
-    S3Flags,
-    stored_options_only,
-    with_s3_flags,
-)
+from curve_storage.cli.commands.s3_options import NO_S3_FLAGS, S3Flags, stored_options_only, with_s3_flags
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, show_rows, size
 from curve_storage.cli.terminal import say

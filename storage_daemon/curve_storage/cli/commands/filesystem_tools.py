@@ -16,18 +16,8 @@ from rich.console import Console
 from rich.text import Text
 
 from curve_storage.cli.commands import object_store
-from curve_storage.cli.commands.filesystem import (
-    NameArgument,
-    PoolOption,
-    StoreOption,
-    run_on_cluster,
-)
-from curve_storage.cli.commands.s3_options import (
-    NO_S3_FLAGS,
-    S3Flags,
-    stored_options_only,
-    with_s3_flags,
-)
+from curve_storage.cli.commands.filesystem import NameArgument, PoolOption, StoreOption, run_on_cluster
+from curve_storage.cli.commands.s3_options import NO_S3_FLAGS, S3Flags, stored_options_only, with_s3_flags
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Format, show, size
 from curve_storage.cli.terminal import say
@@ -121,17 +111,14 @@ def import_(
                 if not location and each.startswith("/"):
                     # The directory is directly below the root.
                     location = "/"
-                sources.append(open_store(location, prefix, options(each)))
+                sources.append(open_store(location, prefix, s3.to_options(each)))
             # Mounts will have only the options that are stored with the file system. So take those from the environment
             # first, and then hide its S3 variables, to use the new store as a mount would.
-            options_to_store = options(store)
+            options_to_store = s3.to_options(store)
             with stored_options_only():
                 return await dump_importer.restore(
                     cluster, name, file, sources=sources, store=store, options=options_to_store, pool=pool
                 )
-
-    def options(location: str) -> dict[str, str]:
-        return s3.to_options(location)
 
     with _local_files(file):
         lacking = run_on_cluster(config, work)

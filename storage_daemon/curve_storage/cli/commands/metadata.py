@@ -17,16 +17,8 @@ import typer
 from rich.console import Console
 
 from curve_storage.cli import backup_file
-from curve_storage.cli.commands.filesystem import (
-    NameArgument,
-    StoreOption,
-    run_on_cluster,
-)
-from curve_storage.cli.commands.s3_options import (
-    NO_S3_FLAGS,
-    S3Flags,
-    with_s3_flags,
-)
+from curve_storage.cli.commands.filesystem import NameArgument, StoreOption, run_on_cluster
+from curve_storage.cli.commands.s3_options import NO_S3_FLAGS, S3Flags, with_s3_flags
 from curve_storage.cli.commands.volume import PropertyOption, parse_labels, parse_properties
 from curve_storage.cli.connect import ConfigOption, OutputOption, call_mds, connect_mds
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size

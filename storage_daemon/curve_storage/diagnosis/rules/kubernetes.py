@@ -14,7 +14,16 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from curve_storage.diagnosis.catalog import make_finding, threshold
-from curve_storage.diagnosis.kube import Attachment, Claim, Condition, Kubernetes, Pod, StorageClass, VolumeSnapshot
+from curve_storage.diagnosis.kube import (
+    NEGATIVE_CONDITIONS,
+    Attachment,
+    Claim,
+    Condition,
+    Kubernetes,
+    Pod,
+    StorageClass,
+    VolumeSnapshot,
+)
 from curve_storage.diagnosis.model import ClusterState
 from curve_storage.diagnosis.report import Finding, format_names
 from curve_storage.model.pool_names import DEFAULT_POOL
@@ -28,9 +37,7 @@ _DATABASE_EVENT_SECONDS: Final = 900
 # For each type of condition of Curve's custom resources, the status that indicates a problem.
 _BAD_CONDITIONS: Final = {
     **dict.fromkeys(("Ready", "Accepted", "Reconciled", "BackedUp", "CredentialsReplaced"), "False"),
-    **dict.fromkeys(
-        ("DisksRemoved", "MetaserversRemoved", "DisksRefused", "RolloutBlocked", "DeletionBlocked"), "True"
-    ),
+    **dict.fromkeys(NEGATIVE_CONDITIONS, "True"),
 }
 
 # The same for the conditions that are normal for a while, with the most specific first.

@@ -41,7 +41,7 @@ def _find_down_nodes(
 ) -> dict[str, list[str]]:
     """Return the signs of failure of each node that is down.
 
-    That takes two witnesses. One is that no daemon on the node responds. The other is that Kubernetes has stopped
+    That takes two signs. One is that no daemon on the node responds. The other is that Kubernetes has stopped
     hearing from the node or cannot reach it, or that several of its disks are silent. A single silent daemon may simply
     have crashed.
     """

@@ -33,8 +33,8 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
 
     outcomes = await _add_copysets(context, tables.lost.union(named), reply)
     outcomes |= dict.fromkeys(tables.lost_copysets, Outcome.NO_SURVIVOR)
-    hopeless = {key for key, outcome in outcomes.items() if outcome is Outcome.NO_SURVIVOR}
-    losses = {each.entry.id: each for each in find_volume_losses(tables, hopeless)}
+    without_survivor = {key for key, outcome in outcomes.items() if outcome is Outcome.NO_SURVIVOR}
+    losses = {each.entry.id: each for each in find_volume_losses(tables, without_survivor)}
     for entry, keys in await find_volumes(tables, outcomes.keys()):
         if entry.status != DELETING or entry.id in losses:
             data = _count_outcomes(keys, outcomes)

@@ -337,7 +337,9 @@ class FilesystemRegistry:
         views = LazyCopysetViews(tables, self._context.monitor, self._context.clock.monotonic())
         candidates = [views[key] for key in tables.pool_copysets[found.id]]
         if not candidates:
-            raise FailedPrecondition(f"pool {pool} has lost all its metaservers", todo="Add metaservers to it")
+            raise FailedPrecondition(
+                f"cannot place a partition: pool {pool} has lost all its metaservers", todo="Add metaservers to it"
+            )
         while len(copysets) < count:
             copysets += (placement.choose_copyset(candidates, copysets, used),)
         return copysets

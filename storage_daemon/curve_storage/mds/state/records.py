@@ -468,7 +468,7 @@ class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
         kind: The kind of that pool, BLOCK or META.
         kept_ms: A recent value of the age counter on the disk, by which a disk that was reverted to an older copy of
             itself is recognized; see `topology.disk_rollback`.
-        may_return: Unused.
+        may_return: Unused. It remains because stored fields are never removed.
         process: Its number among the processes of its disk.
         first_process_id: The ID of the first of those, or 0 if it is the first.
         name: The daemon's configured name. An empty disk in the place of this one registers with the same.
@@ -539,7 +539,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         scatter_width: The lowest scatter width among its chunkservers when it was created. A chunkserver's scatter
             width is the number of others with which it shares a copyset.
         grows: It gets more copysets as chunkservers are added; see `pool_growth`.
-        abandoned: Unused.
+        abandoned: Unused. It remains because stored fields are never removed.
         zones: The number of zones that each of its copysets must span.
         requested_scatter: The scatter width that was asked for, or 0.
         deleting: Its deletion has begun, and nothing new is placed in it.

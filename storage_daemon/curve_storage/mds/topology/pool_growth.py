@@ -85,10 +85,10 @@ class PoolGrowth:
         tables = context.tables
         now = context.clock.monotonic()
         self._first_election_due = {key: due for key, due in self._first_election_due.items() if due > now}
-        # During a restore of the metadata, the records may still lack copysets that exist. Growth has no switch of its
-        # own, and is turned off together with the balancing of copysets.
+        # During a restore of the metadata, the records may still lack copysets that exist.
         if tables.restore is not None:
             return 0
+        # Growth has no switch of its own, and is turned off together with the balancing of copysets.
         may_grow = context.scheduler_enabled(copyset_balance.NAME)
         unreplaced: dict[int, list[LostCopysetRecord]] = {}
         for lost in tables.lost_copysets.values():
