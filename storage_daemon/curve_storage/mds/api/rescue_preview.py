@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Set
 from typing import cast
 
@@ -17,6 +17,7 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.builder import find_suspect_copysets
 from curve_storage.mds.view.lost_data import find_volume_losses
 from curve_storage.model.holder import ObjectServerHolder
+from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry.claims import CLAIM_LABEL
 
@@ -35,7 +36,11 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
     outcomes |= dict.fromkeys(tables.lost_copysets, Outcome.NO_SURVIVOR)
     without_survivor = {key for key, outcome in outcomes.items() if outcome is Outcome.NO_SURVIVOR}
     losses = {each.entry.id: each for each in find_volume_losses(tables, without_survivor)}
+    store_copysets: dict[str, set[CopysetKey]] = defaultdict(set)
     for entry, keys in await find_volumes(tables, outcomes.keys()):
+        # The label of an object store's volume has the form FILESYSTEM[.NUMBER].
+        if store := entry.labels.get(VOLUME_LABEL):
+            store_copysets[store.partition(".")[0]].update(keys)
         if entry.status != DELETING or entry.id in losses:
             data = _count_outcomes(keys, outcomes)
             if (loss := losses.get(entry.id)) is not None:
@@ -45,8 +50,9 @@ async def describe_rescue(context: MdsContext, named: Set[int]) -> pb.RescueRepl
             data.holds_objects = isinstance(entry.holder, ObjectServerHolder)
             reply.volumes.append(data)
     for filesystem in tables.filesystems.values():
-        if not outcomes.keys().isdisjoint(filesystem.partitions):
-            data = _count_outcomes(set(filesystem.partitions), outcomes)
+        copysets = {*filesystem.partitions, *store_copysets[filesystem.name]}
+        if not outcomes.keys().isdisjoint(copysets):
+            data = _count_outcomes(copysets, outcomes)
             data.id, data.name = filesystem.id, filesystem.name
             reply.filesystems.append(data)
     return reply
