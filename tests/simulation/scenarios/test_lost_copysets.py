@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import Corruption, CurveError, DataLost, FailedPrecondition, NotFound
+from curve_storage.client import metadata_backup
+from curve_storage.errors import Corruption, CurveError, DataLost, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.objectserver import maintenance
 from curve_storage.fs.objectserver.volume_backend import repair
@@ -285,6 +286,34 @@ def test_restore_of_the_metadata_keeps_the_loss_and_its_acceptance(is_backup_lat
         await admin.expect(expected)
 
     run(scenario)
+
+
+@pytest.mark.slow
+def test_restore_of_metadata_from_before_a_lost_copyset_existed_keeps_the_rest_and_reports_the_gap() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        await admin.create("/v", "abcd")
+        await admin.lose("/v")
+        await admin.until_reasons("data_lost")
+        await asyncio.sleep(5)
+        await retry_until_ready(lambda: metadata_backup.load(admin.mds, blank[0], force=True))
+        await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
+        await asyncio.sleep(5)
+        # The findings advise a second restore.
+        findings = await asyncio.wait_for(admin.restore_metadata(admin.back_up_metadata()), 60)
+        await admin.expect({"/v": admin.damaged("abcd", ".")})
+        assert "data_skipped" in findings
+
+    class EarlyBackup(LossAdministrator):
+        async def prepare(self) -> None:
+            await self.until("all disks have registered", lambda: len(self.tables.chunkservers) == 6)
+            blank.append(self.back_up_metadata())
+            await super().prepare()
+
+    blank: list[dict[str, bytes]] = []
+    world = World(5)
+    world.storm = False
+    world.chunkservers += [StorageMachine(world, number + 1, zone=f"zone{number % 3}") for number in range(6)]
+    run_to_end(EarlyBackup(world, scenario), simulated(world))
 
 
 @pytest.mark.slow

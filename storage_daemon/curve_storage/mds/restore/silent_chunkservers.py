@@ -8,8 +8,8 @@ For example, the copysets of a pool have three replicas in three zones. If only 
 each copyset has a member in another zone, which has reported it. If a chunkserver in zone C is silent too, the restore
 waits for all of them.
 
-A disk that was declared *lost* never reports. It counts as silent all the same if it was in use when the metadata was
-lost, so that the restore reports what it may have held.
+A disk that was declared *lost* never reports. It counts as silent all the same unless the backup has the outcome of its
+loss, so that the restore reports what it may have held.
 
 `tables` holds the records from the backup, and `monitor` what the chunkservers have reported since the restore began.
 """
@@ -17,6 +17,7 @@ lost, so that the restore reports what it may have held.
 from __future__ import annotations
 
 from curve_storage.mds.restore.pools import count_zones
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import PoolRecord
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.view.builder import RETIRED
@@ -33,6 +34,11 @@ def find_awaited(
     """
     reported = _find_reported(monitor)
     awaited: set[int] = set()
+    # A copyset that was both added and given up after the backup has left no trace except its lost disks. They still
+    # count in a restore that is repeated before its findings are accepted.
+    is_repeated = restore_findings.has_skipped(tables)
+    unaccounted = {each for each in tables.lost if is_repeated or not tables.chunkservers[each].is_loss_handled}
+    latest_chunkservers = latest_chunkservers | unaccounted
 
     unknown_pools = latest_pools.difference(tables.pools, tables.deleted_pools)
     if unknown_pools:
