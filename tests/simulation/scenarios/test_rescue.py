@@ -399,6 +399,40 @@ def test_rescue_lets_a_restore_of_the_metadata_finish() -> None:
     run(scenario)
 
 
+@slow
+@pytest.mark.parametrize("returns", [True, False])
+def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(returns: bool) -> None:
+    async def scenario(site: Rescuer) -> None:
+        moved, *others = site.disks
+        await site.create("/v", "abcd")
+        backup = site.back_up_metadata()
+        # This disk has no copysets, and tells the restore which disks there were.
+        site.world.chunkservers.append(witness := MetaMachine(site.world, 9))
+        site.start(witness)
+        await site.lose(moved)
+        await site.rescue(moved)
+        site.replace(moved)
+        await site.until("the copysets have moved", lambda: not site.tables.copysets_of.get(site.ids[moved]))
+        await asyncio.sleep(5)
+        unknown = moved.host.member_id
+        await site.lose(*site.disks)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        reply = await site.rescue(*others)
+        await asyncio.sleep(10)
+        assert not site.tables.lost_copysets, "data was given up although a silent disk has it"
+        assert {tuple(each.awaited) for each in reply.copysets} == {(unknown,)}
+        if returns:
+            site.start(moved)
+            await site.until_rescued()
+            await site.expect({"/v": "abcd"})
+        else:
+            await site.call(site.mds.topology.Rescue, pb.RescueRequest(disks=[str(unknown)]))
+            await site.until("the restore ends", lambda: site.tables.lost_copysets and not site.tables.restore)
+
+    run(scenario)
+
+
 async def lose_three_of_five(site: Rescuer) -> None:
     """The more current of two survivors is down at first."""
     behind, current, *others = sorted(site.disks, key=site.ids.get)

@@ -103,6 +103,8 @@ def _has_ruined_copyset(context: MdsContext, disk: int) -> bool:
 
 def _is_reported_member(context: MdsContext, member: int) -> bool:
     reports = (report for state in context.monitor.servers.values() for report in state.replicas.values())
+    if member in context.monitor.used_before_restore:
+        return True
     return member in context.tables.copysets_of or any(member in each.voters + each.outgoing for each in reports)
 
 

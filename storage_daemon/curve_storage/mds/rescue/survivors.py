@@ -71,6 +71,8 @@ class Assessor:
         if not best:
             place = self._tables.pools[record.pool].place
             members.update(each.id for each in self._tables.chunkservers.values() if each.place == place)
+            # So might one that restored metadata lacks, whose pool is unknown until it registers.
+            members.update(self._monitor.used_before_restore - self._tables.chunkservers.keys())
             members = {each for each in members if each in record.members or not self._is_reporting(each)}
         # A silent member may complete a quorum, or have more of the log.
         if awaited := tuple(sorted(member for member in members if self._is_silent(member, record))):

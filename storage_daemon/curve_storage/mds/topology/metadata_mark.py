@@ -83,12 +83,15 @@ class NewestMarks:
     def __init__(self) -> None:
         self._marks: set[MetadataMark] = set()
 
-    def add(self, mark: MetadataMark) -> None:
+    def add(self, mark: MetadataMark) -> bool:
+        """Consider a mark, and return whether it is a new one among those with the highest stamp."""
         # The mark in a registration has no bitmaps.
         if mark.chunkservers and mark not in self._marks:
             marks = {*self._marks, mark}
             newest = max(each.stamp for each in marks)
             self._marks = {each for each in marks if each.stamp == newest}
+            return mark in self._marks
+        return False
 
     def chunkserver_ids(self) -> set[int]:
         return {each for mark in self._marks for each in _from_bitmap(mark.chunkservers)}

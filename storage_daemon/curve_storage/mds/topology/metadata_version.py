@@ -126,7 +126,8 @@ class MetadataVersionGuard:
             # During a restore, newer marks are expected. They tell the restore which chunkservers and pools to wait
             # for.
             if self._context.tables.restore is not None:
-                self._marks_for_restore.add(mark)
+                if self._marks_for_restore.add(mark):
+                    self._context.monitor.used_before_restore = self._marks_for_restore.chunkserver_ids()
             elif is_from_lost_history(cluster.terms, newest, mark, cluster.settled):
                 self._refuse(f"chunkserver {chunkserver} has seen later changes")
         self._context.state.check()

@@ -162,6 +162,8 @@ class ClusterMonitor:
         self.quiet = _QUIET_FRACTION * limits.unhealthy_after
         self.started = started
         self.servers: dict[int, ServerState] = {}
+        # The chunkservers that were in use before a restore of the metadata in this term. The backup may lack some.
+        self.used_before_restore: set[int] = set()
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         # The chunkservers that report a replica of each copyset, whether or not they are members.
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
