@@ -533,7 +533,8 @@ def test_disks_that_work_are_refused_and_nothing_happens_by_itself() -> None:
 
 
 @slow
-def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one() -> None:
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one(is_restored: bool) -> None:
     async def scenario(site: Rescuer) -> None:
         await lifecycle.create(site.connection, FILESYSTEM, store="/store", options={})
         ino = await create_file(await site.mount(1), "file")
@@ -545,8 +546,11 @@ def test_retained_disk_cache_does_not_mistake_a_lost_write_for_a_later_one() -> 
             described = await site.call(site.mds.filesystems.Get, filesystems_pb2.NameRequest(name=FILESYSTEM))
             cache_keys.append((filesystem_identity(described), ContentStamp.of(inode)))
 
+        backup = site.back_up_metadata()
         await site.rescue_after(partial(write, 2, b"lost"))
         await site.call(site.mds.topology.AcceptRescue, pb.Empty())
+        if is_restored:
+            await site.restore_metadata(backup)
         await write(3, b"good")
         assert cache_keys[0] != cache_keys[1], "a node would serve the lost write from its cache"
 

@@ -259,6 +259,10 @@ class RestoreProcedure:
         deletes += [each for each in tables.findings.values() if each.kind in restore_findings.SKIPPED]
         await delete_in_batches(context, deletes)
         await context.state.commit_in_batches([*puts, *findings])
+        # The backup may predate a rescue, and its `history` would then make the disk caches from before that valid.
+        if tables.lost:
+            renewed = [replace(each, history=context.rng.getrandbits(63)) for each in tables.filesystems.values()]
+            await context.state.commit_in_batches(renewed)
         assert tables.cluster is not None
         assert tables.restore is not None
         # The *stamp* is the version number of the metadata. Chunkservers remember it, which reveals an etcd that has

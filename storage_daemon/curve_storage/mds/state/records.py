@@ -646,7 +646,7 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         key_version: Increases whenever `data_key` is wrapped again; see `key_records`.
         ended_mounts: The mounts that its last rescue has ended.
         rescued_ms: As in `EntryRecord`.
-        history: A random number from its last rescue, which makes nodes discard their retained disk caches.
+        history: A random number from its last rescue or a later restore, which makes nodes discard their disk caches.
     """
 
     id: int
