@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -406,5 +407,55 @@ def test_object_store_returns_errors_for_lost_objects_and_is_rebuilt_with_the_ot
         assert await scenario.store.get(MARKER_NAME, 0, 4) == b"mark"
         await scenario.longest_wait(1)
         await admin.until_reasons()
+
+    object_servers.run(script, world=world)
+
+
+@pytest.mark.slow
+def test_object_store_whose_index_is_torn_by_a_rescue_does_not_serve_until_it_is_rebuilt() -> None:
+    world = World(5)
+    world.storm = False
+    world.ledger = SimpleNamespace(applied=lambda *_: None)  # The ledger would object to the loss of commands.
+    world.chunkservers += [StorageMachine(world, number + 1, zone=f"zone{number % 3}") for number in range(6)]
+
+    async def script(scenario: object_servers.Scenario) -> None:
+        admin = LossAdministrator(world, script)
+        admin.mds = scenario.cluster.mds
+        names = [f"{1:016x}/{number:03}{'x' * 100}" for number in range(160)]
+        old = names[::2]
+
+        async def put(batch: list[str]) -> None:
+            for name in batch:
+                await object_servers.retry(partial(scenario.store.put, name, name.encode()))
+
+        async def count_readable() -> int:
+            count = 0
+            for name in old:
+                # NotFound would tell the file system that the object is gone.
+                with suppress(Unavailable):
+                    count += await scenario.store.get(name, 0, len(name)) == name.encode()
+            return count
+
+        await put(old)
+        await asyncio.sleep(1)
+        # The journal is in the first chunk, and the pages' homes are in the second. Only that copyset falls behind.
+        ids = admin.tables.copysets[admin.copyset_at("/store", CHUNK_SIZE)].members
+        survivor, *others = (each for each in world.chunkservers if each.host.member_id in ids)
+        disks = [str(each.host.member_id) for each in others]
+        world.kill(survivor.process, power=True)
+        await put(names[1::2] + [names[1], names[81]] * 70)
+        for machine in others:
+            world.kill(machine.process, power=True)
+        world.scheduler.later(0.01, survivor.process.start)
+        await asyncio.sleep(5)
+        await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=disks))
+        await admin.until("the rescue ends", lambda: admin.tables.rescued_volumes and not admin.tables.rescuing)
+        await asyncio.sleep(10)
+        assert not await count_readable()
+
+        async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
+            await repair.rebuild(volume, "/store", epoch=volume.epoch, marks={1: b"mark"})
+        await scenario.longest_wait(1)
+        assert await count_readable() == len(old)
 
     object_servers.run(script, world=world)

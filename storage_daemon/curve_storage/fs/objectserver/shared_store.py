@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
@@ -26,10 +27,11 @@ from curve_storage.aio.repeat import repeat
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import Corruption, Unavailable
+from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.objectserver.attachment import VolumeAttachment
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
-from curve_storage.fs.objectserver.volume_backend.layout import Layout
+from curve_storage.fs.objectserver.volume_backend import repair
+from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.model.cluster_clock import ClusterClock
 from curve_storage.model.holder import ObjectServerHolder
@@ -102,6 +104,7 @@ class SharedStore:
         self._term: Term | None = None
         self._is_opening = False
         self._reopen_at = 0.0
+        self._needs_check = False
         metrics.gauge("curve_objectserver_index_damaged", "1 while the store does not open").set_function(
             lambda: self.damage is not None
         )
@@ -175,6 +178,8 @@ class SharedStore:
             if previous:
                 await self._attachment.release(previous, _RELEASE_TIMEOUT)
             attached = await self._attachment.attach()
+            # Accepting the rescue does not repair an index that has failed the check.
+            self._needs_check |= bool(attached.volume.rescued_ms)
             volume = await BlockVolume.open(self._cluster, volume_id=attached.volume.id, epoch=attached.epoch)
             watched = WatchedVolume(volume, self._clock)
             objects = await self._open(watched, volume.volume_id, attached.epoch)
@@ -216,7 +221,7 @@ class SharedStore:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        opening = loop.create_task(VolumeObjectStore.open(watched, self._attachment.path, self._layout, epoch=epoch))
+        opening = loop.create_task(self._check_and_open(watched, epoch))
         testing = loop.create_task(repeat("volume opening", test, interval=_TEST_INTERVAL, log=log))
         try:
             await asyncio.wait([opening])
@@ -227,6 +232,21 @@ class SharedStore:
         if opening.cancelled():
             raise Unavailable("another object server took the volume while this one could not reach it")
         return opening.result()
+
+    async def _check_and_open(self, watched: WatchedVolume, epoch: int) -> VolumeObjectStore:
+        """Open the object store, after checking its index if the volume has been rescued. Raises Corruption.
+
+        The index spans several copysets. If these are behind by different amounts, it can lack objects of any age.
+        """
+        path = self._attachment.path
+        if self._needs_check:
+            # The volume may still be blank.
+            with suppress(FailedPrecondition):
+                if problems := (await repair.check(watched, path, self._layout, data=False)).index_problems:
+                    what = f"the index is damaged after a rescue: {problems[0]}"
+                    raise Corruption(what, where=path, todo=REBUILD_HINT)
+            self._needs_check = False
+        return await VolumeObjectStore.open(watched, path, self._layout, epoch=epoch)
 
 
 async def _close(volume: BlockVolume, objects: VolumeObjectStore | None) -> None:
