@@ -50,6 +50,17 @@ async def test_only_silent_mounts_without_a_directory_are_released(tmp_path: Pat
     assert list(mds.silence) == [stalled.id]
 
 
+async def test_later_outage_of_another_machine_with_this_name_ends_none_of_its_mounts(tmp_path: Path) -> None:
+    mds: Any = FakeMds({1: 5})
+    cleanup = asyncio.create_task(release_forgotten_mounts(VolumeHostConfig(root=tmp_path, node="node"), lambda: mds))
+    await asyncio.sleep(20)
+    mds.silence[2] = 60
+    await asyncio.sleep(600)
+    mds.silence[1] = 60
+    await asyncio.wait_for(cleanup, 10)
+    assert list(mds.silence) == [1, 2]
+
+
 async def test_nothing_is_released_while_the_directories_cannot_be_read(tmp_path: Path) -> None:
     config = VolumeHostConfig(root=tmp_path, node="node")
     config.mounts.symlink_to(config.mounts)

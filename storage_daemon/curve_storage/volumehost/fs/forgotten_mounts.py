@@ -22,23 +22,37 @@ from curve_storage.volumehost.config import VolumeHostConfig
 MIN_SILENCE_SECONDS: Final = 30.0
 """A mount renews its token at least every ten seconds. One that does so runs on another machine with this name."""
 _INTERVAL: Final = 5.0
+_MAX_LISTINGS: Final = 24
+"""Enough for a dead mount to be silent for long enough, even if a new MDS leader restarts the count."""
 _MAX_RETRY_INTERVAL: Final = 60.0
 
 _log = logs.get("mounts")
 
 
 async def release_forgotten_mounts(config: VolumeHostConfig, mds: Callable[[], MdsClient]) -> None:
-    """Release this node's mounts that have no state directory, and return when the MDS lists no more of them."""
+    """Release the silent mounts without a state directory that this node had when the volume host started.
+
+    Watching a mount that keeps renewing its token ends after two minutes, so that a later outage does not release it.
+    """
+    candidates: set[int] | None = None
+    listings = 0
 
     async def release_silent() -> None:
+        nonlocal candidates, listings
         listed = await mds().filesystems.ListNodeMounts(pb.NodeRequest(node=config.node))
+        if candidates is None:
+            candidates = {each.id for each in listed.mounts}
         # A mount's directory is created before it registers, so the directories must be read after the MDS's list.
-        forgotten = [each for each in listed.mounts if not _has_directory(config, each.id)]
+        forgotten = [each for each in listed.mounts if each.id in candidates and not _has_directory(config, each.id)]
         silent = [each for each in forgotten if each.silent_ms >= 1000 * MIN_SILENCE_SECONDS]
         for mount in silent:
             await mds().filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount.id))
             _log.warning("released a mount whose state this node has lost", mount=f"{mount.id:016x}", path=mount.path)
         if len(silent) == len(forgotten):
+            raise StopRepeating
+        listings += 1
+        if listings >= _MAX_LISTINGS:
+            _log.warning("live mounts have no state on this node; check that its name is unique", node=config.node)
             raise StopRepeating
 
     await repeat(
