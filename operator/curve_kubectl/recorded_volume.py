@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from curve_kube.objects.meta import Manifest
 from curve_storage.errors import FailedPrecondition
@@ -114,4 +115,6 @@ def parse(recorded: Manifest, entry: TrashEntry, drivers: Mapping[str, bool]) ->
         raise refusal("does not name this cluster's driver")
     if not entry.has_handle(spec.csi.volume_handle):
         raise refusal("names another volume")
-    return spec
+    # Root runs mkfs on a node, where `-d DIRECTORY` would copy the node's files into a volume that is still blank.
+    attributes = {key: value for key, value in spec.csi.volume_attributes.items() if key != "mkfsOptions"}
+    return replace(spec, csi=replace(spec.csi, volume_attributes=attributes))

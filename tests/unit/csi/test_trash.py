@@ -175,3 +175,11 @@ async def test_only_known_fields_and_the_mount_options_of_the_class_are_restored
     assert build_claim(source)["metadata"] == REFERENCE
     restored = {"claimRef": REFERENCE, "capacity": {"storage": "2Gi"}, "mountOptions": ["noatime"]}
     assert cluster.changes[0]["spec"] == SPEC | restored
+
+
+async def test_mkfs_options_are_not_restored() -> None:
+    attributes = {"encrypted": "true", "mkfsOptions": "-d /var/lib/kubelet/pods"}
+    (source,), _ = await list_deleted({"csi": {**SPEC["csi"], "volumeAttributes": attributes}})
+    cluster: Any = Cluster()
+    restore_steps.take_back_volume(cluster, cluster, source)
+    assert cluster.changes[0]["spec"]["csi"]["volumeAttributes"] == {"encrypted": "true"}
