@@ -277,8 +277,8 @@ class Kubectl:
         ]
         if not running:
             wanted = f"volume host on the node {node}" if node else "CSI controller"
-            raise Unavailable(
-                f"the namespace {self.namespace} has no running {wanted}",
-                todo="Check the namespace, and that the CSI drivers are installed and their pods can start",
-            )
+            todo = "Check the namespace, and that the CSI drivers are installed and their pods can start"
+            if not pods and self.namespace == self._claim_namespace:
+                todo = "For this command, --namespace is Curve's namespace and not that of a PVC. Omit it"
+            raise Unavailable(f"the namespace {self.namespace} has no running {wanted}", todo=todo)
         return [Container(pod.name, container, self.namespace) for pod in running]

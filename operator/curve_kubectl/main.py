@@ -7,6 +7,7 @@ In each command, `context.obj` is a `Kubectl` client for the namespace in which 
 
 from __future__ import annotations
 
+import difflib
 import signal
 import sys
 from collections.abc import Sequence
@@ -64,6 +65,11 @@ StartOption = Annotated[float, typer.Option("--timeout", min=0, help="Seconds to
 _START_SECONDS = 180.0
 _STANDARD_OUTPUT = ("-", "/dev/stdout")
 """The file names with which a command, such as `metadata backup`, writes a file to standard output."""
+FORWARDED_COMMANDS = (
+    *("backup", "chunk", "chunkserver", "copyset", "feature-level", "fs", "metadata", "playground", "pool"),
+    *("scheduler", "server", "snapshot", "state", "version", "volume"),
+)
+"""The commands that only `curve` has. Importing them would slow down every start of the plugin."""
 
 
 def _sample(kubectl: Kubectl, seconds: float) -> list[ClusterState]:
@@ -263,6 +269,20 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
     return None if is_own and not invocation.node else invocation.arguments
 
 
+def check_command(invocation: options.Invocation) -> None:
+    """Raise InvalidArgument if neither the plugin nor `curve` has the command. One after `--` may be a newer one."""
+    first = invocation.arguments[0] if invocation.arguments else "--help"
+    own = (each.name or "" for each in (*app.registered_commands, *app.registered_groups))
+    known = [*own, *FORWARDED_COMMANDS]
+    if first in known or first.startswith("-"):
+        return
+    similar = "".join(f"Did you mean `{each}`? " for each in difflib.get_close_matches(first, known, n=1))
+    raise InvalidArgument(
+        f"there is no command {first!r}",
+        todo=f"{similar}See `kubectl curve --help` and `kubectl curve -- --help-all`",
+    )
+
+
 def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
     """Run `curve` in a pod with this program's standard streams, and exit with its status."""
     container = kubectl.choose_container(kubectl.list_driver_pods(), node)
@@ -276,6 +296,7 @@ def _forward(kubectl: Kubectl, node: str, arguments: Sequence[str]) -> NoReturn:
 
 def _dispatch() -> None:
     invocation = options.parse(sys.argv[1:])
+    check_command(invocation)
     if (forwarded := find_forwarded(invocation)) is not None:
         _forward(invocation.kubectl, invocation.node, forwarded)
     app(invocation.arguments, prog_name="kubectl curve", obj=invocation.kubectl)

@@ -35,7 +35,7 @@ from curve_storage.cli.main import app as curve
 from curve_storage.crypto import keyring
 from curve_storage.diagnosis import kube, samples
 from curve_storage.diagnosis.model import ClusterState
-from curve_storage.errors import CurveError, Unavailable
+from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from tests.support.laptop import WITHOUT_LINUX
 from tests.unit.diagnosis.states import with_dead_nodes
 
@@ -95,6 +95,29 @@ def test_common_options_are_taken_from_anywhere(line: str, forwarded: str | None
     invocation = options.parse(line.split())
     assert (invocation.kubectl.options, invocation.kubectl.namespace) == (["--context=b"], "a")
     assert main.find_forwarded(invocation) == (forwarded and forwarded.split())
+
+
+@pytest.mark.parametrize(("line", "advice"), [("trash list -n shop", "See `kubectl"), ("restor", "mean `restore`")])
+def test_unknown_command_is_refused_without_a_cluster(line: str, advice: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(sys, "argv", ["kubectl-curve", *line.split()])
+    with pytest.raises(InvalidArgument, match="there is no command") as raised:
+        main._dispatch()
+    assert advice in raised.value.todo
+
+
+def test_every_command_of_curve_is_known() -> None:
+    forwarded, own = (vars(typer.main.get_command(each))["commands"].keys() for each in (curve, main.app))
+    assert set(main.FORWARDED_COMMANDS) == forwarded - own
+    for line in (*forwarded, *own, "", "--version", "-- newer"):
+        main.check_command(options.parse(line.split()))
+
+
+@pytest.mark.parametrize(("option", "is_misplaced"), [("-n", True), ("--curve-namespace", False)])
+def test_namespace_without_curve_is_explained(option: str, is_misplaced: bool) -> None:
+    with pytest.raises(Unavailable, match="shop has no running CSI controller") as raised:
+        options.parse(["volume", "list", option, "shop"]).kubectl.choose_container([])
+    assert ("not that of a PVC" in raised.value.todo) == is_misplaced
 
 
 def test_keyring_is_generated_before_curve_is_installed(tmp_path: Path) -> None:
