@@ -56,6 +56,12 @@ apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshot
 metadata: {namespace: HOME, name: daily}
 spec: {source: {persistentVolumeClaimName: data}}
+---
+{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {namespace: HOME, name: leader}}
+---
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata: {namespace: HOME, name: record, labels: {csi.curve.io/replacing: "true"}}
 """.replace("HOME", HOME).replace("DRIVER", DRIVER)
 FORGED_SPEC = {
     "accessModes": ["ReadWriteOnce"],
@@ -151,3 +157,31 @@ async def test_administrator_restores_deleted_claims_and_the_pod_can_do_no_more(
             kubectl.run("create", *as_dashboard, "--validate=false", "-f", "-", stdin=json.dumps(forged))
     with pytest.raises(CurveError, match="that a restore has created"):
         kubectl.run("delete", *as_dashboard, "volumesnapshot/daily")
+
+
+def test_pod_cannot_reach_a_node_through_options_or_end_a_leadership(installed: Kubernetes) -> None:
+    kubectl = installed.kubectl
+    as_dashboard = (f"--as=system:serviceaccount:{HOME}:curve-dashboard", "--dry-run=server")
+
+    def create(options: list[str], attributes: dict[str, str], *flags: str) -> None:
+        csi = {"driver": DRIVER, "volumeHandle": "1.c.default.7", "volumeAttributes": attributes}
+        spec = {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": csi, "mountOptions": options}
+        volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pv"}, "spec": spec}
+        kubectl.run("create", *flags, "--validate=false", "-f", "-", stdin=json.dumps(volume))
+
+    create(["noatime", "nodev", "data=journal"], {"encrypted": "true"}, *as_dashboard)
+    with pytest.raises(CurveError, match="may not set mkfsOptions"):
+        create([], {"mkfsOptions": "-d /var/lib/kubelet/pods"}, *as_dashboard)
+    for option in ("rtdev=/dev/sdb", "noatime,journal_dev=2064"):
+        with pytest.raises(CurveError, match="name a path or a device"):
+            create([option], {}, *as_dashboard)
+
+    # The options that an administrator has set do not keep a restore from reserving the volume.
+    create(["logdev=/dev/log"], {"mkfsOptions": "-O fast_commit"})
+    kubectl.run("patch", *as_dashboard, "pv/pv", '--patch={"spec": {"claimRef": {"namespace": "a", "name": "b"}}}')
+    with pytest.raises(CurveError, match="name a path or a device"):
+        kubectl.run("patch", *as_dashboard, "pv/pv", '--patch={"spec": {"mountOptions": ["logdev=/dev/sdb"]}}')
+
+    kubectl.run("delete", *as_dashboard, "lease/record")
+    with pytest.raises(CurveError, match="only the Leases that a restore has created"):
+        kubectl.run("delete", *as_dashboard, "lease/leader")

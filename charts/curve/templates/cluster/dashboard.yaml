@@ -53,6 +53,7 @@ spec:
     - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [persistentvolumes]}
     - {apiGroups: [snapshot.storage.k8s.io], apiVersions: [v1], operations: [CREATE, DELETE], resources: [volumesnapshotcontents]}
     - {apiGroups: [snapshot.storage.k8s.io], apiVersions: [v1], operations: [UPDATE, DELETE], resources: [volumesnapshots, volumesnapshots/status]}
+    - {apiGroups: [coordination.k8s.io], apiVersions: [v1], operations: [DELETE], resources: [leases]}
   matchConditions:
   - name: by-the-dashboard
     expression: request.userInfo.username == {{ printf "system:serviceaccount:%s:%s" .Release.Namespace $name | squote }}
@@ -64,8 +65,22 @@ spec:
       request.resource.resource != 'persistentvolumes'
       || (object.spec.?csi.?driver.orValue('') in {{ $drivers }} && !object.spec.csi.exists(key, key.endsWith('SecretRef')))
     message: the dashboard may write only PersistentVolumes of Curve's drivers that name no Secret
+  # Root applies these options on a node, and they can name its directories and devices.
   - expression: >-
-      request.resource.resource == 'persistentvolumes'
+      request.resource.resource != 'persistentvolumes' || oldObject != null
+      || !object.spec.?csi.?volumeAttributes.?mkfsOptions.hasValue()
+    message: the dashboard may not set mkfsOptions
+  - expression: >-
+      request.resource.resource != 'persistentvolumes'
+      || object.spec.?mountOptions.orValue([]).all(option, !option.matches('(?i)/|(dev|path|helper)=|x-mount|verity')
+      || (oldObject != null && option in oldObject.spec.?mountOptions.orValue([])))
+    message: the dashboard may not set mount options that name a path or a device
+  - expression: >-
+      request.resource.resource != 'leases'
+      || 'csi.curve.io/replacing' in variables.subject.metadata.?labels.orValue({})
+    message: the dashboard may delete only the Leases that a restore has created
+  - expression: >-
+      request.resource.resource in ['persistentvolumes', 'leases']
       || 'csi.curve.io/restored' in variables.subject.metadata.?labels.orValue({})
     message: the dashboard may change only the snapshot objects that a restore has created
   - expression: >-
