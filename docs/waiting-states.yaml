@@ -50,6 +50,11 @@ states:
     tests:
     - tests/simulation/scenarios/test_full_pool.py::test_writes_to_a_full_pool_wait_with_a_reason_and_resume_when_space_is_freed
     - tests/simulation/scenarios/test_space.py::test_volume_whose_snapshot_takes_promised_space_waits_and_its_neighbour_does_not
+  - state: A new PVC stays `Pending`
+    waits_for: Room in its pool
+    findings: [capacity_exhausted]
+    remedy: Request less space, delete volumes or add disks
+    tests: [tests/integration/mds/test_etcd_full.py::test_fully_provisioned_pool_rejects_volumes_until_one_is_deleted]
   - state: A pool is missing, half created or half deleted
     waits_for: A command that was interrupted
     findings: [no_pool, pool_incomplete]
@@ -73,7 +78,9 @@ states:
     waits_for: A check of the data
     findings: [data_rescued]
     remedy: Run `curve rescue --accept`
-    tests: [e2e/tests/test_rescue.py::test_cluster_is_rescued_from_one_node_and_then_upgraded]
+    tests:
+    - tests/simulation/scenarios/test_rescue.py::test_rescue_lets_a_restore_of_the_metadata_finish
+    - e2e/tests/test_rescue.py::test_cluster_is_rescued_from_one_node_and_then_upgraded
   - state: I/O fails after a rescue
     waits_for: A decision about data that has no replica left
     findings: [data_lost, files_lost]
@@ -88,6 +95,13 @@ states:
     findings: [node_down]
     remedy: The operator replaces the member by itself
     tests: [tests/unit/operator/test_etcd_members.py::test_member_on_dead_node_is_replaced_after_timeout_and_wiped_when_node_returns]
+  - state: Nothing can be created or changed
+    waits_for: Free space in etcd
+    findings: [resource_waiting]
+    remedy: The operator defragments etcd by itself. If its status says so, raise `quota-backend-bytes`
+    tests:
+    - tests/unit/operator/test_etcd_members.py::test_nospace_alarm_is_disarmed_only_if_defragmentation_frees_space
+    - tests/integration/mds/test_etcd_full.py::test_mds_serves_reads_while_etcd_is_full_and_recovers_when_space_is_freed
   - state: No MDS leads
     waits_for: A majority of etcd's members
     findings: [etcd_unavailable, mds_unreachable]
@@ -99,9 +113,7 @@ states:
     waits_for: Metadata that etcd has lost
     findings: [metadata_lost, metadata_outdated]
     remedy: Run `curve metadata restore`
-    tests:
-    - tests/integration/fs/test_metadata_restore.py::test_restore_into_empty_etcd_recovers_volumes_and_mounts_in_use
-    - tests/integration/playground/test_restored_etcd.py::test_mds_refuses_to_serve_metadata_older_than_chunkserver_data
+    tests: [tests/integration/fs/test_metadata_restore.py::test_restore_into_empty_etcd_recovers_volumes_and_mounts_in_use]
   - state: A restore of the metadata does not end
     waits_for: Disks that are lost
     findings: [metadata_restoring]
@@ -117,7 +129,8 @@ states:
     findings: [key_missing, keyring_outdated, keyring_unreadable]
     remedy: Run `curve key merge` or, without a copy, `curve key rotate --lost`
     tests:
-    - tests/integration/fs/test_encryption.py::test_load_survives_crashes_a_rotation_and_a_missing_key_and_no_key_leaks
+    - tests/unit/cli/test_key_generation.py::test_merge_keeps_all_keys_and_activates_only_a_successor
+    - tests/simulation/scenarios/test_replication_keys.py::test_promotion_reports_the_volumes_whose_key_is_missing_until_it_is_merged
     - tests/unit/mds/test_keys.py::test_data_keys_are_recovered_without_a_copy_of_the_removed_key
     - tests/unit/mds/test_keys.py::test_new_keyring_is_usable_once_the_old_key_is_declared_lost
   - state: A key rotation does not end
@@ -184,6 +197,13 @@ states:
     - tests/integration/csi/test_node_loss.py::test_lost_node_is_fenced_before_its_pods_are_deleted
     - tests/unit/csi/test_refusals.py::test_mount_of_a_ready_node_is_fenced_only_with_the_out_of_service_taint
     - tests/unit/csi/test_recovery_controller.py::test_stale_attachments_are_released_only_when_safe
+  - state: A pod's file system stays read-only or shut down after an error
+    waits_for: The end of all pods that use it
+    findings: [volume_broken]
+    remedy: Curve restarts the pods that have an owner. Delete the others
+    tests:
+    - tests/unit/csi/test_recovery_controller.py::test_all_pods_of_broken_volume_are_restarted_but_not_a_waiting_replacement
+    - tests/integration/volumehost/test_csi_staging.py::test_broken_file_system_is_reported_and_repaired_when_its_last_pod_has_gone
   - state: A mount keeps its locks, and blocks a drain of a store or a deletion
     waits_for: Its node
     findings: [mount_silent]
@@ -200,8 +220,8 @@ states:
   - state: Reads and writes of shared files wait
     waits_for: Their object store, or the cold store
     findings: [object_store_unavailable]
-    remedy: Restore the PVCs from their backups, in another file system
-    tests: [tests/integration/csi/test_shared_snapshots.py::test_one_schedule_backs_up_both_kinds_of_claims_for_a_new_cluster]
+    remedy: Create another file system, and run `kubectl curve restore --replace --from backup --class OLD=NEW`
+    tests: [tests/simulation/scenarios/test_exits.py::test_files_whose_store_is_gone_are_restored_in_another_file_system]
   - state: No pod can start with a PVC
     waits_for: A migration whose command has stopped
     findings: [claim_migrating]

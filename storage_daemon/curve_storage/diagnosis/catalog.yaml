@@ -368,7 +368,8 @@ object_store_unavailable:
   explains: [volume_stalled, mount_failed, unsent_writes_old, resource_not_serving, maintenance_failing]
   remedy: >-
     Check that the store is running and reachable, and that its credentials are valid. If it is gone for good,
-    [restore the PVCs](../how-to/restore-backups.md#replace-a-pvc) from their backups, in another file system.
+    [restore the PVCs](../how-to/restore-backups.md#replace-a-pvc) in another file system, with
+    `kubectl curve restore --replace --from backup --class OLD=NEW`.
   runbook: CurveObjectStoreUnavailable
 file_store_full:
   effect: may_block

@@ -14,6 +14,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.simulation.cluster.administrator import Administrator, run_scenario
 from tests.simulation.cluster.snapshotclone import BackupService
 from tests.simulation.fs import backups
+from tests.simulation.fs.store import Store
 from tests.simulation.fs.world import FILESYSTEM
 from tests.simulation.scenarios.test_instant_restore import begin, describe, paused_restore
 from tests.simulation.scenarios.test_replication import FIRST, SECOND, THIRD, replicating
@@ -120,5 +121,24 @@ def test_file_system_whose_store_is_gone_is_deleted_as_the_error_says() -> None:
             await lifecycle.delete(admin.connection, FILESYSTEM)
         await lifecycle.delete(admin.connection, FILESYSTEM, leave_objects=True)
         assert not (await service.List(filesystems_pb2.ListRequest())).filesystems
+
+    backups.run_scenario(scenario)
+
+
+@pytest.mark.slow
+def test_files_whose_store_is_gone_are_restored_in_another_file_system() -> None:
+    async def scenario(admin: backups.FilesAdministrator) -> None:
+        world = admin.world
+        backup = await admin.back_up("last")
+        # The ledger knows only one file system.
+        world.ledger.applied = lambda *_: None
+        world.store.objects.clear()
+        world.store.away = True
+        # The next scheduled backup waits for the lost store, and must not hold up the restore.
+        await admin.until_waiting(await admin.start_backup("next", full=True))
+        world.open_store = {"/store": world.store, "/new": Store(world)}.__getitem__
+        await lifecycle.create(admin.connection, "new", store="/new", options={})
+        await admin.service.restore(backup, f"new/{backups.CLAIM}")
+        assert await admin.read_files(backups.CLAIM, "new") == admin.files
 
     backups.run_scenario(scenario)
