@@ -12,6 +12,8 @@ from curve_storage.units import GiB
 
 async def test_file_system_is_affected_if_only_its_object_store_is(pooled: Any) -> None:
     term = pooled.term
+    pooled.clock.ahead = 1e9  # The reply has no room for a time before 1970.
+    await pooled.beats()
     for number, name in enumerate(("shared", "other"), start=1):
         await term.context.state.commit(
             FilesystemRecord(id=number, name=name, store="s3://b", prefix=name, partitions=())
