@@ -272,8 +272,9 @@ def find_forwarded(invocation: options.Invocation) -> list[str] | None:
 def check_command(invocation: options.Invocation) -> None:
     """Raise InvalidArgument if neither the plugin nor `curve` has the command. One after `--` may be a newer one."""
     first = invocation.arguments[0] if invocation.arguments else "--help"
-    own = (each.name or "" for each in (*app.registered_commands, *app.registered_groups))
-    known = [*own, *FORWARDED_COMMANDS]
+    commands = (each.name or "" for each in app.registered_commands)
+    groups = (each.name or "" for each in app.registered_groups)
+    known = [*commands, *groups, *FORWARDED_COMMANDS]
     if first in known or first.startswith("-"):
         return
     similar = "".join(f"Did you mean `{each}`? " for each in difflib.get_close_matches(first, known, n=1))
