@@ -47,6 +47,8 @@ WITHOUT_EFFECT = {
     ("enabled",),
     # The only value that is allowed here is the chart's own `name`.
     ("cluster", "filesystem", "spec", "clusterName"),
+    # This only turns off a check, which test_platforms.py covers.
+    ("cluster", "allowBootDisks"),
 }
 SPEC = ("cluster", "spec")
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())

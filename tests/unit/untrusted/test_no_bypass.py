@@ -30,6 +30,8 @@ PROGRAM_STARTERS = (
     "curve_kubectl/migrate/copier.py",
     "curve_csi/host/commands.py",
     "curve_storage/dashboard/local.py",
+    "curve_operator/dashboard/recovery.py",
+    "curve_kubectl/in_cluster.py",
     # The arguments of these come from Curve's own configuration.
     "curve_operator/disk_setup/",
     "curve_storage/playground/",
