@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -18,6 +19,8 @@ from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.objectserver import maintenance
 from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.mds.rescue.volumes import VolumeRescue
+from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.lost_ranges import LOST_LABEL, REPLICATION_LABEL
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.proto import mds_pb2 as pb
@@ -315,6 +318,42 @@ def test_restore_of_metadata_from_before_a_lost_copyset_existed_keeps_the_rest_a
     world.storm = False
     world.chunkservers += [StorageMachine(world, number + 1, zone=f"zone{number % 3}") for number in range(6)]
     run_to_end(EarlyBackup(world, scenario), simulated(world))
+
+
+@pytest.mark.slow
+def test_restore_of_metadata_from_before_an_unfinished_rescue_keeps_the_data_of_intact_copysets() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        world = admin.world
+        world.ledger = SimpleNamespace(applied=lambda *_: None)  # The ledger would object to the loss of commands.
+        await admin.create("/v", "a...")
+        await asyncio.sleep(1)
+        backup = admin.back_up_metadata()
+        key = admin.copyset_at("/v", CHUNK_SIZE)
+        ids = admin.tables.copysets[key].members
+        survivor, *others = (each for each in world.chunkservers if each.host.member_id in ids)
+        disks = [str(each.host.member_id) for each in others]
+        # The survivor misses the allocation of the second segment, whose data is in the other copyset.
+        world.kill(survivor.process, power=True)
+        await admin.write("/v", "...d")
+        offset = next(each for each in (GiB, GiB + CHUNK_SIZE) if admin.copyset_at("/v", each) != key)
+        device = await admin.open("/v")
+        await device.write(offset, b"e" * BLOCK_SIZE)
+        await device.close()
+        for machine in others:
+            world.kill(machine.process, power=True)
+        world.scheduler.later(0.01, survivor.process.start)
+        await asyncio.sleep(5)
+        # The repair of a volume waits for as long as any of its copysets is unavailable.
+        with patch.object(VolumeRescue, "_is_available", return_value=False):
+            await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=disks))
+            await admin.until("the survivor has taken over", lambda: admin.tables.copysets[key].epoch > EPOCH_JUMP)
+            await asyncio.sleep(3)
+            await admin.restore_metadata(backup)
+        await asyncio.sleep(5)
+        assert "data_rescued" in admin.codes()
+        assert bytes(await (await admin.open("/v")).read(offset, BLOCK_SIZE))[:1] == b"e"
+
+    run(scenario)
 
 
 @pytest.mark.slow

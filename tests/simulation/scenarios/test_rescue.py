@@ -26,7 +26,7 @@ from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.slices import Write
-from curve_storage.mds.rescue.procedure import EPOCH_JUMP
+from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.holder import NodeHolder
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as pb

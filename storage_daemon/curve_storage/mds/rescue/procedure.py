@@ -29,7 +29,7 @@ from curve_storage.mds.rescue import lost_disks
 from curve_storage.mds.rescue.filesystems import FilesystemRescue
 from curve_storage.mds.rescue.survivors import Assessor, Outcome
 from curve_storage.mds.rescue.volumes import VolumeRescue, find_volumes
-from curve_storage.mds.state.records import CopysetRecord, PendingRescue
+from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.topology import lost_copysets
 from curve_storage.mds.topology.orders import Order, OrderKind
@@ -37,8 +37,6 @@ from curve_storage.mds.view.builder import find_suspect_copysets
 
 TERM_JUMP = 1 << 20
 """How far a rescue raises the Raft term, to exceed any that the lost members can reach on their own."""
-EPOCH_JUMP = 1000
-"""The same for the epoch of the membership."""
 _MAX_FENCES_PER_REPLY = 20_000
 
 

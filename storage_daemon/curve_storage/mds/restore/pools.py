@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.topology.memberships import find_forgotten_rescue
 from curve_storage.mds.view.operations import LeaderReport
 from curve_storage.mds.view.reports import ClusterMonitor, ReplicaReport
 from curve_storage.model.pool_names import local_pool_name, split_pool_name
@@ -81,6 +82,8 @@ def _recover_copysets(tables: Tables, monitor: ClusterMonitor) -> dict[int, list
             members = tuple(sorted(report.voters))
             # With `established`, a missing replica counts as lost, instead of being created empty.
             copyset = CopysetRecord(pool=pool_id, id=copyset_id, members=members, epoch=report.epoch, established=True)
+            if isinstance(report, LeaderReport):
+                copyset = replace(copyset, rescue=find_forgotten_rescue(tables, report, recorded_epoch=1))
             by_pool.setdefault(pool_id, []).append(copyset)
     return by_pool
 

@@ -573,6 +573,10 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
         return f"{PREFIX}pool/{self.id:08x}"
 
 
+EPOCH_JUMP = 1000
+"""How far a rescue raises a membership's epoch, to exceed any that the lost members can reach on their own."""
+
+
 class PendingRescue(msgspec.Struct, frozen=True):
     """The decision that `survivor` becomes the only voter of a copyset, with this membership epoch and Raft term.
 

@@ -18,8 +18,8 @@ from __future__ import annotations
 import msgspec
 
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import CopysetRecord
-from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.state.records import EPOCH_JUMP, CopysetRecord, PendingRescue
+from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.view.operations import ChangeState, LeaderReport
 
 
@@ -42,10 +42,21 @@ def _updated_record(context: MdsContext, chunkserver: int, key: CopysetKey) -> C
     report = context.monitor.leaders.get(key)
     if report is not None and report.leader == chunkserver and report.voters and _supersedes(report, record):
         members = tuple(sorted(report.voters))
-        changed = msgspec.structs.replace(record, members=members, epoch=report.epoch, established=True)
+        rescue = record.rescue or find_forgotten_rescue(context.tables, report, record.epoch)
+        changed = msgspec.structs.replace(record, members=members, epoch=report.epoch, established=True, rescue=rescue)
     elif not record.established and set(record.members).issubset(context.monitor.holders.get(key, ())):
         changed = msgspec.structs.replace(record, established=True)
     return None if changed == record else changed
+
+
+def find_forgotten_rescue(tables: Tables, report: LeaderReport, recorded_epoch: int) -> PendingRescue | None:
+    """Return the rescue that a copyset has had since `recorded_epoch`, which means that the metadata predates it.
+
+    It may not have finished, so its remaining steps must be repeated. Until then, the copyset may lack allocations.
+    """
+    if tables.lost and report.epoch >= recorded_epoch + EPOCH_JUMP:
+        return PendingRescue(report.leader, report.epoch, report.term)
+    return None
 
 
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
