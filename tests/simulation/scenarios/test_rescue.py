@@ -433,6 +433,31 @@ def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(r
     run(scenario)
 
 
+@slow
+def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_all_its_data() -> None:
+    async def scenario(site: Rescuer) -> None:
+        survivor, *others = site.disks
+        await site.create("/v", "....")
+        device = await site.attach("/v")
+        await asyncio.sleep(1)
+        # The survivor and its member of etcd are on one node.
+        backup = site.back_up_metadata()
+        site.stop(survivor)
+        await device.write(0, b"a" * BLOCK_SIZE)
+        await site.lose(*others)
+        site.start(survivor)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
+        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.rescue(*others)
+        await site.until_rescued()
+        site.replace(*others)
+        await site.accept("/v")
+        with pytest.raises(Fenced):
+            await device.write(0, b"b" * BLOCK_SIZE)
+
+    run(scenario)
+
+
 async def lose_three_of_five(site: Rescuer) -> None:
     """The more current of two survivors is down at first."""
     behind, current, *others = sorted(site.disks, key=site.ids.get)

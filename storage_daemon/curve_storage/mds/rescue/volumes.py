@@ -81,8 +81,10 @@ class VolumeRescue:
     async def fence(self, copysets: Set[CopysetKey]) -> None:
         """Give the volumes of these copysets new epochs, and mark them as rescued. No copyset is contacted."""
         tables = self._context.tables
-        async for batch in batches(await find_volumes(tables, copysets), _CONCURRENT_VOLUMES):
-            await gather_all([self._fence_volume(entry.id) for entry, _ in batch])
+        affected = {entry.id for entry, _ in await find_volumes(tables, copysets)}
+        # A restore of the metadata also marks the volumes whose segments in these copysets may have left no trace.
+        async for batch in batches(sorted(affected.union(self._list_unrepaired())), _CONCURRENT_VOLUMES):
+            await gather_all([self._fence_volume(volume) for volume in batch])
         # A volume's *facts*, the copy of its records for a restore of the metadata, can be in any copyset.
         homes = [volume for volume, home in tables.homes.items() if not copysets.isdisjoint(home.copysets)]
         async for volumes in batches(homes, _CONCURRENT_VOLUMES):

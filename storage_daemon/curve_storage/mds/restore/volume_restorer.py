@@ -76,6 +76,7 @@ class VolumeRestorer:
         self._is_only_local = is_only_local
         self._has_skipped = has_skipped
         self._may_lack_facts = has_skipped or bool(context.tables.rescuing)
+        self._rescued_pools = {context.tables.pools[pool].name for pool, _ in context.tables.rescuing}
 
     async def read_facts(self) -> dict[int, VolumeFacts]:
         """Return the facts of all volumes by ID, as they are to be stored."""
@@ -190,14 +191,15 @@ class VolumeRestorer:
         - Copysets were skipped, so the writer may use segments that the restore has not seen.
         - `is_ambiguous` is set: the restore has chosen between several allocations, and the writer may know another.
         - A copyset has seen a higher epoch than the facts have, so there is a writer that the facts do not describe.
-        - One of its copysets is being rescued. It then cannot be opened until the rescue has fenced its holder too.
+        - A copyset of its pool is being rescued. It then cannot be opened until the rescue has fenced its holder too.
         """
         context = self._context
         # The copysets of found segments get the epoch even if it does not change. Such a segment may be left from a
         # failed allocation, which the MDS never recorded, so that it has not sent the later epochs there.
         copysets = {key for parts in traces.found.values() for key in parts}
         used = copysets.union(context.tables.copysets_with_layers(entry.id))
-        if is_rescued := not used.isdisjoint(context.tables.rescuing):
+        # The backup and the survivors may both lack a segment, so the volume may have used any copyset of its pool.
+        if is_rescued := entry.pool in self._rescued_pools or not used.isdisjoint(context.tables.rescuing):
             entry = replace(entry, needs_repair=True)
         may_lack_segments = self._has_skipped and (is_local_pool(entry.pool) or not self._is_only_local)
         if is_rescued or may_lack_segments or is_ambiguous or traces.epoch > entry.epoch:
