@@ -400,8 +400,9 @@ def test_rescue_lets_a_restore_of_the_metadata_finish() -> None:
 
 
 @slow
+@pytest.mark.parametrize("skips", [False, True], ids=["waiting", "skipped"])
 @pytest.mark.parametrize("returns", [True, False])
-def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(returns: bool) -> None:
+def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(returns: bool, skips: bool) -> None:
     async def scenario(site: Rescuer) -> None:
         moved, *others = site.disks
         await site.create("/v", "abcd")
@@ -416,8 +417,13 @@ def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(r
         await asyncio.sleep(5)
         unknown = moved.host.member_id
         await site.lose(*site.disks)
-        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True))
-        await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, backup, force=True, skip_unreachable=skips))
+        if skips:
+            await site.until("the restore ends", lambda: site.tables.cluster.restored_ms)
+            await site.crash_during_request("mds")
+            await asyncio.sleep(15)
+        else:
+            await site.until("the restore waits", lambda: "rescue" in site.world.term().restore.status)
         reply = await site.rescue(*others)
         await asyncio.sleep(10)
         assert not site.tables.lost_copysets, "data was given up although a silent disk has it"

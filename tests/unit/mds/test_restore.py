@@ -714,7 +714,7 @@ async def test_skipped_copyset_is_reported_and_kept_until_another_restore_adopts
     cluster = scene.cluster
     backup, volume = await hide_copyset(scene, disks_in_backup=disks_in_backup)
     await scene.restore(backup, skip=True)
-    assert scene.found == [("chunkservers_skipped", 0)]
+    assert scene.found == [("chunkservers_skipped", each) for each in ([0] if disks_in_backup else [4, 5, 6])]
     await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
     await cluster.beats(int(cluster.config.heartbeat.grace))
     # Chunkserver 5 alone cannot elect a leader.

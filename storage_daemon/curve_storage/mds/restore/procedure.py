@@ -291,8 +291,12 @@ class RestoreProcedure:
             records.append(
                 restore_findings.copysets_skipped(pool, list_copysets([key for key in skipped if key[0] == pool]))
             )
-        if self._silent:
-            records.append(restore_findings.chunkservers_skipped(_ids(self._silent)))
+        if known := [each for each in self._silent if each in tables.chunkservers]:
+            records.append(restore_findings.chunkservers_skipped(_ids(known)))
+        # The disks forget these IDs with the next version of the metadata, but a rescue must still wait for them.
+        if skipped or self._silent:
+            unknown = silent_chunkservers.find_unknown(tables, context.monitor)
+            records += [restore_findings.chunkservers_skipped(str(each), each) for each in sorted(unknown)]
         return records
 
 

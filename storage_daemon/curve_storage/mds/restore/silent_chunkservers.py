@@ -38,7 +38,7 @@ def find_awaited(
     # count in a restore that is repeated before its findings are accepted.
     is_repeated = restore_findings.has_skipped(tables)
     unaccounted = {each for each in tables.lost if is_repeated or not tables.chunkservers[each].is_loss_handled}
-    latest_chunkservers = latest_chunkservers | unaccounted
+    latest_chunkservers = latest_chunkservers | unaccounted | restore_findings.unknown_chunkservers(tables)
 
     unknown_pools = latest_pools.difference(tables.pools, tables.deleted_pools)
     if unknown_pools:
@@ -55,6 +55,11 @@ def find_awaited(
         if could_hold_copyset:
             awaited |= silent
     return sorted(awaited)
+
+
+def find_unknown(tables: Tables, monitor: ClusterMonitor) -> set[int]:
+    """Return the chunkservers that were in use before this restore or an unaccepted one, and still have no record."""
+    return (monitor.used_before_restore - tables.chunkservers.keys()) | restore_findings.unknown_chunkservers(tables)
 
 
 def _has_registered(tables: Tables, chunkserver: int) -> bool:

@@ -83,13 +83,20 @@ def copysets_skipped(pool: int, names: str) -> FindingRecord:
     return FindingRecord(kind=_COPYSETS_SKIPPED, id=pool, message=text)
 
 
-def chunkservers_skipped(names: str) -> FindingRecord:
+def unknown_chunkservers(tables: Tables) -> set[int]:
+    """Return the skipped chunkservers of which the metadata has only the ID, until their data is given up."""
+    skipped = {member for kind, member in tables.findings if kind == _CHUNKSERVERS_SKIPPED and member}
+    return skipped - tables.chunkservers.keys()
+
+
+def chunkservers_skipped(names: str, unknown: int = 0) -> FindingRecord:
+    """Return the finding for skipped chunkservers. One that the backup lacks has its own, with its ID in `unknown`."""
     text = (
         f"chunkservers {names} did not report and were skipped. If a copyset was added on them after the backup, any "
         "volume may LACK DATA. Accepting this gives up that data. If they return first: curve metadata restore "
         "--in-place --force"
     )
-    return FindingRecord(kind=_CHUNKSERVERS_SKIPPED, id=0, message=text)
+    return FindingRecord(kind=_CHUNKSERVERS_SKIPPED, id=unknown, message=text)
 
 
 def pool_found(pool: int, name: str) -> FindingRecord:
