@@ -491,6 +491,12 @@ def test_object_store_whose_index_is_torn_by_a_rescue_does_not_serve_until_it_is
         await admin.until("the rescue ends", lambda: admin.tables.rescued_volumes and not admin.tables.rescuing)
         await asyncio.sleep(10)
         assert not await count_readable()
+        # Accepting the rescue repairs nothing, and servers that start afterwards must find the damage too.
+        await admin.call(admin.mds.topology.AcceptRescue, pb.Empty())
+        for process in scenario.pair.machines.values():
+            admin.crash(process)
+        await asyncio.sleep(15)
+        assert not await count_readable()
 
         async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
             await repair.rebuild(volume, "/store", epoch=volume.epoch, marks={1: b"mark"})

@@ -104,7 +104,6 @@ class SharedStore:
         self._term: Term | None = None
         self._is_opening = False
         self._reopen_at = 0.0
-        self._needs_check = False
         metrics.gauge("curve_objectserver_index_damaged", "1 while the store does not open").set_function(
             lambda: self.damage is not None
         )
@@ -178,11 +177,9 @@ class SharedStore:
             if previous:
                 await self._attachment.release(previous, _RELEASE_TIMEOUT)
             attached = await self._attachment.attach()
-            # Accepting the rescue does not repair an index that has failed the check.
-            self._needs_check |= bool(attached.volume.rescued_ms)
             volume = await BlockVolume.open(self._cluster, volume_id=attached.volume.id, epoch=attached.epoch)
             watched = WatchedVolume(volume, self._clock)
-            objects = await self._open(watched, volume.volume_id, attached.epoch)
+            objects = await self._open(watched, volume.volume_id, attached.epoch, check=attached.volume.was_rescued)
             self._on_opened(objects)
             self._term = term = Term(volume, objects, watched)
             self.damage = None
@@ -206,7 +203,7 @@ class SharedStore:
         )
         return term
 
-    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjectStore:
+    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int, *, check: bool) -> VolumeObjectStore:
         """Open the object store on a volume that was just attached to this server.
 
         Meanwhile, keep `unreachable` up to date. Standbys ask for it, and take over if they do reach those offsets.
@@ -221,7 +218,7 @@ class SharedStore:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        opening = loop.create_task(self._check_and_open(watched, epoch))
+        opening = loop.create_task(self._check_and_open(watched, epoch, check=check))
         testing = loop.create_task(repeat("volume opening", test, interval=_TEST_INTERVAL, log=log))
         try:
             await asyncio.wait([opening])
@@ -233,19 +230,19 @@ class SharedStore:
             raise Unavailable("another object server took the volume while this one could not reach it")
         return opening.result()
 
-    async def _check_and_open(self, watched: WatchedVolume, epoch: int) -> VolumeObjectStore:
-        """Open the object store, after checking its index if the volume has been rescued. Raises Corruption.
+    async def _check_and_open(self, watched: WatchedVolume, epoch: int, *, check: bool) -> VolumeObjectStore:
+        """Open the object store, with `check` only if its index is intact. Raises Corruption.
 
-        The index spans several copysets. If these are behind by different amounts, it can lack objects of any age.
+        The index spans several copysets. If a rescue finds these behind by different amounts, it can lack objects of
+        any age. Accepting the rescue does not change that, and nothing records whether a server has checked it since.
         """
         path = self._attachment.path
-        if self._needs_check:
+        if check:
             # The volume may still be blank.
             with suppress(FailedPrecondition):
                 if problems := (await repair.check(watched, path, self._layout, data=False)).index_problems:
                     what = f"the index is damaged after a rescue: {problems[0]}"
                     raise Corruption(what, where=path, todo=REBUILD_HINT)
-            self._needs_check = False
         return await VolumeObjectStore.open(watched, path, self._layout, epoch=epoch)
 
 

@@ -96,8 +96,8 @@ class VolumeRescue:
             if (entry := context.tables.entries.get(volume)) is None:
                 return
             entry = _with_clients_fenced(entry, context.next_epoch(entry.epoch))
-            # A `rescued_ms` of 0 would mean "never".
-            entry = replace(entry, needs_repair=True, rescued_sn=entry.sn, rescued_ms=max(1, context.now_ms()))
+            # In both fields, 0 would mean "never".
+            entry = replace(entry, needs_repair=True, rescued_sn=max(1, entry.sn), rescued_ms=max(1, context.now_ms()))
             await self._sessions.commit_epoch(entry)
         context.on_event("volume_fenced", {"volume": volume, "epoch": entry.epoch, "why": "rescue"})
 

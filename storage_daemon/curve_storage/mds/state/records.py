@@ -203,7 +203,7 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
 
     After a rescue of one of its copysets (see `rescue.volumes`):
         needs_repair: Its copysets may lack its allocations, snapshots or key. It cannot be opened until they have them.
-        rescued_sn: Its `sn` at the last rescue. Snapshots with lower numbers may have lost writes since they were read.
+        rescued_sn: Its `sn` at the last rescue, at least 1. Older snapshots may have lost writes since they were read.
         rescued_ms: When that was, or 0 once an administrator has accepted that it may have lost writes.
     """
 
