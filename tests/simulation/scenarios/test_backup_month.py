@@ -29,11 +29,12 @@ from curve_operator.controllers.snapshot_schedule import retention
 from curve_operator.controllers.snapshot_schedule.retention import ScheduledSnapshot
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.client.corruption import salvage
+from curve_storage.model import snapshot_space
 from curve_storage.proto import mds_pb2
 from curve_storage.proto import replications_pb2 as pb
 from curve_storage.snapshotclone.replication import bucket
 from curve_storage.snapshotclone.store import repository
-from curve_storage.units import BLOCK_SIZE, KiB
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
 from tests.simulation.cluster.kubernetes import BACKUP_CLASS, LOCAL_CLASS, NAMESPACE, Kubernetes
 from tests.simulation.cluster.long_run import HOUR, VOLUME_BYTES, LongRun, long_run
 from tests.simulation.cluster.two_sites import NAME, Site
@@ -116,7 +117,9 @@ class Shop:
         self.site.ask(lambda manager: manager.apply(request))
 
     def _describe(self, name: str, *, encrypted: bool) -> mds_pb2.CreateVolumeRequest:
-        return self.backend.describe_new(name, VOLUME_BYTES, pool="", owner="", labels={}, encrypted=encrypted)
+        # The limit on snapshots counts whole chunks. This scales the default down to these smaller volumes.
+        labels = {snapshot_space.PARAMETER: str(snapshot_space.DEFAULT_PERCENT * VOLUME_BYTES // CHUNK_SIZE)}
+        return self.backend.describe_new(name, VOLUME_BYTES, pool="", owner="", labels=labels, encrypted=encrypted)
 
     async def _bind(self, name: str, volume: mds_pb2.Volume, content: bytes) -> None:
         self.claims[name] = Claim(volume, [(self.run.wall - _CLOCK_SECONDS, content)])

@@ -18,10 +18,10 @@ def test_only_a_lasting_error_keeps_a_standby_unready(
     start = LeaderTerm.start
     failures = [error("injected")]
 
-    async def fail_once(term: LeaderTerm) -> int:
+    async def fail_once(term: LeaderTerm, *, is_rolled_back: bool) -> int:
         if failures:
             raise failures.pop()
-        return await start(term)
+        return await start(term, is_rolled_back=is_rolled_back)
 
     monkeypatch.setattr(LeaderTerm, "start", fail_once)
     world = World(5)

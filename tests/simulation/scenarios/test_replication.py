@@ -145,6 +145,7 @@ def test_planned_move_loses_nothing_and_deletion_leaves_only_the_volumes() -> No
         a.apply(pb.ROLE_STANDBY)
         a.sleep(2)
         a.write(**SECOND)
+        a.sleep(1)  # The status may still show the writer of /data.
         assert "no node uses /log" in a.status().message and b.status().phase == pb.PHASE_PROMOTING
         a.call(a.admin.mds.namespace.ReleaseVolume, mds_pb2.ReleaseVolumeRequest(volume=VolumeRef(path="/log")))
         b.promote()
