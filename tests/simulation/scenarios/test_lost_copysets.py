@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.mds.rescue.volumes import VolumeRescue
 from curve_storage.mds.state.records import EPOCH_JUMP
+from curve_storage.mds.topology.heartbeat import HeartbeatHandler
 from curve_storage.model.lost_ranges import LOST_LABEL, REPLICATION_LABEL
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.proto import mds_pb2 as pb
@@ -320,38 +322,77 @@ def test_restore_of_metadata_from_before_a_lost_copyset_existed_keeps_the_rest_a
     run_to_end(EarlyBackup(world, scenario), simulated(world))
 
 
-@pytest.mark.slow
-def test_restore_of_metadata_from_before_an_unfinished_rescue_keeps_the_data_of_intact_copysets() -> None:
-    async def scenario(admin: LossAdministrator) -> None:
+async def write_outside(admin: LossAdministrator, key: tuple[int, int]) -> int:
+    """Allocate the second segment of /v, write "e" to a block of it that is not in `key`, and return its offset."""
+    device = await admin.open("/v")
+    for offset in (GiB, GiB + CHUNK_SIZE):
+        await device.write(offset, b"e" * BLOCK_SIZE)
+    await device.close()
+    return next(each for each in (GiB, GiB + CHUNK_SIZE) if admin.copyset_at("/v", each) != key)
+
+
+class MissedAllocation:
+    """A volume's second segment has data in an intact copyset. The backup and the other one's survivor both lack it."""
+
+    def __init__(self, admin: LossAdministrator) -> None:
+        self._admin = admin
+
+    async def prepare(self, contents: str = "a...") -> None:
+        admin = self._admin
         world = admin.world
         world.ledger = SimpleNamespace(applied=lambda *_: None)  # The ledger would object to the loss of commands.
-        await admin.create("/v", "a...")
+        await admin.create("/v", contents)
         await asyncio.sleep(1)
-        backup = admin.back_up_metadata()
-        key = admin.copyset_at("/v", CHUNK_SIZE)
+        self.backup = admin.back_up_metadata()
+        self._key = key = max(admin.tables.copysets)
         ids = admin.tables.copysets[key].members
-        survivor, *others = (each for each in world.chunkservers if each.host.member_id in ids)
-        disks = [str(each.host.member_id) for each in others]
-        # The survivor misses the allocation of the second segment, whose data is in the other copyset.
-        world.kill(survivor.process, power=True)
-        await admin.write("/v", "...d")
-        offset = next(each for each in (GiB, GiB + CHUNK_SIZE) if admin.copyset_at("/v", each) != key)
-        device = await admin.open("/v")
-        await device.write(offset, b"e" * BLOCK_SIZE)
-        await device.close()
+        self.survivor, *others = (each for each in world.chunkservers if each.host.member_id in ids)
+        self._disks = [str(each.host.member_id) for each in others]
+        world.kill(self.survivor.process, power=True)
+        self._offset = await write_outside(admin, key)
         for machine in others:
             world.kill(machine.process, power=True)
-        world.scheduler.later(0.01, survivor.process.start)
+        world.scheduler.later(0.01, self.survivor.process.start)
         await asyncio.sleep(5)
+
+    async def rescue(self) -> None:
+        admin = self._admin
+        await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=self._disks))
+        await admin.until("the survivor has taken over", lambda: admin.tables.copysets[self._key].epoch > EPOCH_JUMP)
+        await asyncio.sleep(3)
+
+    async def check(self) -> None:
+        await asyncio.sleep(5)
+        assert bytes(await (await self._admin.open("/v")).read(self._offset, BLOCK_SIZE))[:1] == b"e"
+        assert "data_rescued" in self._admin.codes()
+        assert not self._admin.tables.rescuing
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_late", [False, True], ids=["prompt", "late"])
+def test_restore_of_metadata_from_before_an_unfinished_rescue_keeps_the_data_of_intact_copysets(is_late: bool) -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        case = MissedAllocation(admin)
+        await case.prepare()
         # The repair of a volume waits for as long as any of its copysets is unavailable.
         with patch.object(VolumeRescue, "_is_available", return_value=False):
-            await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=disks))
-            await admin.until("the survivor has taken over", lambda: admin.tables.copysets[key].epoch > EPOCH_JUMP)
-            await asyncio.sleep(3)
-            await admin.restore_metadata(backup)
-        await asyncio.sleep(5)
-        assert "data_rescued" in admin.codes()
-        assert bytes(await (await admin.open("/v")).read(offset, BLOCK_SIZE))[:1] == b"e"
+            await case.rescue()
+            if is_late:
+                # The survivor answers the inventory between a heartbeat from before its election and the next one.
+                report = HeartbeatHandler.report
+
+                async def delay(handler: Any, chunkserver: int, *args: Any, **kwargs: Any) -> Any:
+                    context = handler._context
+                    is_early = context.clock.monotonic() < context.monitor.started + context.config.heartbeat.grace + 3
+                    if chunkserver == case.survivor.host.member_id and is_early:
+                        kwargs["replicas"] = [(key, replace(each, leader=False)) for key, each in kwargs["replicas"]]
+                    return await report(handler, chunkserver, *args, **kwargs)
+
+                with patch.object(HeartbeatHandler, "report", delay):
+                    await admin.restore_metadata(case.backup)
+            else:
+                await admin.restore_metadata(case.backup)
+        await case.check()
 
     run(scenario)
 

@@ -22,10 +22,12 @@ import msgspec
 from curve_storage.aio.pacing import Turnstile, batches
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import CurveError
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.topology.memberships import may_have_forgotten_rescue
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.wire.inventory import DELETED, Inventory, InventoryRequest, PartitionInventory, SegmentPart
 from curve_storage.wire.messages import MessageType, group_id
@@ -114,8 +116,11 @@ async def take_in_passes(ask_all_copysets: Callable[[ClusterInventory], Awaitabl
         known = after_pass
 
 
-async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
+async def collect(
+    context: MdsContext, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory
+) -> None:
     """Query the given copysets and add their replies to `inventory`, or list them in `inventory.unreached`."""
+    tables = context.tables
     remaining = iter(keys)
     turnstile = Turnstile()
 
@@ -128,6 +133,10 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
                 reply = await caller.request(key, MessageType.INVENTORY, request, _TIMEOUT)
             except CurveError as error:
                 inventory.unreached[key] = error.what
+                continue
+            # A survivor's reply may lack allocations, which must not then be taken for failed ones.
+            if may_have_forgotten_rescue(context, key):
+                inventory.unreached[key] = "its leader has not sent a heartbeat"
                 continue
             inventory.unreached.pop(key, None)
             await turnstile.wait()

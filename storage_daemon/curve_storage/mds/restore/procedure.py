@@ -218,7 +218,7 @@ class RestoreProcedure:
         """Fill in the inventory from all copysets. Wait for those that do not answer, unless they are to be skipped."""
         keys = sorted({*self._context.tables.copysets, *pools.lost_with_unknown_contents(self._context.tables)})
         while True:
-            await inventory.collect(self._context.tables, self._caller, keys, cluster_inventory)
+            await inventory.collect(self._context, self._caller, keys, cluster_inventory)
             keys = sorted(cluster_inventory.unreached.keys() & self._context.tables.copysets.keys())
             if not keys or self._skips_unreachable():
                 return

@@ -59,6 +59,15 @@ def find_forgotten_rescue(tables: Tables, report: LeaderReport, recorded_epoch: 
     return None
 
 
+def may_have_forgotten_rescue(context: MdsContext, key: CopysetKey) -> bool:
+    """Return whether a copyset's record may lack a rescue, because its leader's report has not been stored yet."""
+    record = context.tables.copysets.get(key)
+    if not context.tables.lost or record is None or record.rescue is not None:
+        return False
+    report = context.monitor.leaders.get(key)
+    return report is None or find_forgotten_rescue(context.tables, report, record.epoch) is not None
+
+
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
     """Return whether the membership that a leader reports should replace the stored one."""
     if _is_uncommitted(report, record):
