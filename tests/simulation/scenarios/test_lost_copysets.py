@@ -398,6 +398,34 @@ def test_restore_of_metadata_from_before_an_unfinished_rescue_keeps_the_data_of_
 
 
 @pytest.mark.slow
+def test_repair_does_not_replace_the_chunks_of_a_skipped_copyset() -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        world = admin.world
+        await admin.create("/v", "a...")
+        await asyncio.sleep(1)
+        backup = admin.back_up_metadata()
+        skipped, rescued = sorted(admin.tables.copysets)
+        offset = await write_outside(admin, rescued)
+        machines = {each.host.member_id: each for each in world.chunkservers}
+        down, lost = admin.tables.copysets[skipped].members, admin.tables.copysets[rescued].members[1:]
+        for member in (*down, *lost):
+            world.kill(machines[member].process, power=True)
+        await asyncio.sleep(5)
+        await admin.call(admin.mds.topology.Rescue, pb.RescueRequest(disks=map(str, lost)))
+        await admin.until("the survivor has taken over", lambda: admin.tables.copysets[rescued].epoch > EPOCH_JUMP)
+        await retry_until_ready(lambda: metadata_backup.load(admin.mds, backup, force=True, skip_unreachable=True))
+        await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
+        for member in down:
+            world.scheduler.later(0.01, machines[member].process.start)
+        entries = admin.tables.entries
+        await admin.until("the repair ends", lambda: any(e.rescued_ms and not e.needs_repair for e in entries.values()))
+        await admin.restore_metadata(admin.back_up_metadata())
+        assert bytes(await (await admin.open("/v")).read(offset, BLOCK_SIZE))[:1] == b"e"
+
+    run(scenario)
+
+
+@pytest.mark.slow
 def test_mount_fails_when_its_metadata_is_lost_and_the_file_system_can_be_deleted() -> None:
     world = FilesWorld(5)
     world.storm = False
