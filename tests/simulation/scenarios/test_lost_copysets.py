@@ -398,6 +398,22 @@ def test_restore_of_metadata_from_before_an_unfinished_rescue_keeps_the_data_of_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("contents", ["a...", "...."], ids=["used", "blank"])
+def test_rescue_between_a_restore_that_skips_and_its_repetition_keeps_intact_data(contents: str) -> None:
+    async def scenario(admin: LossAdministrator) -> None:
+        case = MissedAllocation(admin)
+        await case.prepare(contents)
+        await retry_until_ready(lambda: metadata_backup.load(admin.mds, case.backup, force=True, skip_unreachable=True))
+        await admin.until("the restore ends", lambda: admin.tables.cluster.restored_ms)
+        await case.rescue()
+        await asyncio.sleep(5)
+        await admin.restore_metadata(admin.back_up_metadata())
+        await case.check()
+
+    run(scenario)
+
+
+@pytest.mark.slow
 def test_repair_does_not_replace_the_chunks_of_a_skipped_copyset() -> None:
     async def scenario(admin: LossAdministrator) -> None:
         world = admin.world

@@ -28,7 +28,7 @@ from curve_storage.fs.protocol.requests.directories import CreateInode, Lookup
 from curve_storage.fs.protocol.requests.slices import Write
 from curve_storage.mds.state.records import EPOCH_JUMP
 from curve_storage.model.holder import NodeHolder
-from curve_storage.proto import filesystems_pb2
+from curve_storage.proto import filesystems_pb2, metadata_pb2
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.copysets import _write_damage_marker
 from curve_storage.rpc import holder_messages
@@ -430,6 +430,9 @@ def test_restore_gives_nothing_up_while_a_disk_that_the_backup_lacks_is_silent(r
         assert {tuple(each.awaited) for each in reply.copysets} == {(unknown,)}
         if returns:
             site.start(moved)
+            if skips:
+                await site.until("the rescue has fenced the volume", lambda: site.tables.rescued_volumes)
+                await site.call(site.mds.metadata.Accept, metadata_pb2.AcceptRequest())
             await site.until_rescued()
             await site.expect({"/v": "abcd"})
         else:

@@ -36,6 +36,11 @@ def has_skipped(tables: Tables) -> bool:
     return any(kind in SKIPPED or kind == DATA_SKIPPED for kind, _ in tables.findings)
 
 
+def skipped_pools(tables: Tables) -> set[int]:
+    """Return the IDs of the pools in which a metadata restore has skipped copysets, until that is accepted."""
+    return {pool for kind, pool in tables.findings if kind == _COPYSETS_SKIPPED}
+
+
 def check_nothing_skipped(tables: Tables, action: str) -> None:
     """Refuse `action` with FailedPrecondition if a metadata restore has skipped unreachable copysets.
 
