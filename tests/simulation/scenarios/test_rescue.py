@@ -467,6 +467,31 @@ def test_volume_is_reported_if_the_restored_metadata_and_the_survivor_both_lack_
     run(scenario)
 
 
+@slow
+def test_restores_and_commands_around_an_accepted_rescue_do_not_report_it_again() -> None:
+    async def scenario(site: Rescuer) -> None:
+        _, *others = site.disks
+        await site.create("/v", "abcd")
+        await site.lose(*others)
+        await retry_until_ready(lambda: metadata_backup.load(site.mds, site.back_up_metadata(), force=True))
+        await site.until("the restore waits", lambda: "inventory" in site.world.term().restore.status)
+        await site.rescue(*others)
+        await site.until_rescued()
+        site.replace(*others)
+        await asyncio.sleep(3)
+        await site.rescue(*others)
+        await site.accept("/v")
+        await asyncio.sleep(10)
+        backup = site.back_up_metadata()
+        device = await site.attach("/v")
+        assert not await site.restore_metadata(backup)
+        await asyncio.sleep(5)
+        assert not site.reasons()
+        await device.write(0, b"b" * BLOCK_SIZE)
+
+    run(scenario)
+
+
 async def lose_three_of_five(site: Rescuer) -> None:
     """The more current of two survivors is down at first."""
     behind, current, *others = sorted(site.disks, key=site.ids.get)
