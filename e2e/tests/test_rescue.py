@@ -41,9 +41,10 @@ while echo 'insert into ledger default values;'; do sleep 0.5; done | sql
 """
 WRITE_FILES = """
 mkdir -p /data/$HOSTNAME; cd /data/$HOSTNAME; i=$(cat count 2> /dev/null || echo 0)
-while i=$((i+1)); do seq $i $((i+2000)) > $i; echo $i > next; sync $i next; mv next count; sync .; sleep 1; done
+while i=$((i+1)); do seq $i $((i+30000)) > $i; echo $i > next; sync $i next; mv next count; sync .; sleep 1; done
 """
-CHECK_FILES = "cd /data/$HOSTNAME; for i in $(seq {count}); do seq $i $((i+2000)) | cmp - $i; done"
+"""Writes files that are too large for the metaservers, so that their contents go to the object store."""
+CHECK_FILES = "cd /data/$HOSTNAME; for i in $(seq {count}); do seq $i $((i+30000)) | cmp - $i; done"
 CHECK_DATABASE = "pg_amcheck -h/tmp -Upostgres --install-missing --heapallindexed --schema=public postgres"
 BALANCED = "select sum(abalance) = (select sum(delta) from pgbench_history) from pgbench_accounts"
 

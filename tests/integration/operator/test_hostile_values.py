@@ -65,6 +65,7 @@ COMMANDS = {
     "support-bundle": ["bundle.tar.gz"],
     "dashboard": [""],
     "restore": ["-n lost --timeout=0", "-n shop --timeout=0", "-n shop --list"],
+    "rescue": ["text --yes --timeout=0"],
     "migrate": [f"pvc/{name} -n shop --to-class=curve --timeout=0" for name in ("text", "interrupted")],
     "replication status": [""],
     "replication drill": ["dr --to=drill --timeout=30"],
@@ -108,6 +109,7 @@ case "$*" in
   *"curve state") exec /bin/cat {answers}/state ;;
   *"backup list"*) exec /bin/cat {answers}/backups ;;
   *"volume list --deleted"*) exec /bin/cat {answers}/trash ;;
+  *"rescue --dry-run"*) exec /bin/cat {answers}/rescue ;;
   *"volume recover"*) echo null ;;
   *"curve status --output"*) exec /bin/cat {answers}/status ;;
   *"fs list"*) exec /bin/cat {answers}/filesystems ;;
@@ -283,6 +285,7 @@ def write_answers(directory: Path) -> None:
     answers = {"state": msgspec.to_builtins(state), "backups": backups, "trash": trash, "node": node, "jobs": [job]}
     answers["status"] = {"cluster_id": "cluster", "backups": {"store": TEXT}}
     answers["filesystems"] = [{"name": value, "status": "ready"} for value in values]
+    answers["rescue"] = {"filesystems": answers["filesystems"]}
     for name, answer in answers.items():
         (directory / name).write_text(json.dumps(answer))
     # A command's output has several lines, so a line break in it is passed on.
