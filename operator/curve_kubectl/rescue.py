@@ -1,4 +1,4 @@
-"""`kubectl curve rescue`: continue with what is left after most nodes or disks were lost for good.
+"""`kubectl curve rescue`: continue with what is left after most nodes or disks were permanently lost.
 
 The MDS declares disks lost, and it needs etcd. If etcd has lost its majority too, the command therefore first orders
 the operator to restart it from a surviving member (see `curve_operator.etcd.rescue`). It then runs `curve rescue` in a

@@ -24,7 +24,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, Unavailable
 from curve_storage.telemetry import logs
 
 MAX_RUNNING = 4
-"""Each restore is a process that lasts until its PVC is bound."""
+"""The maximum number of concurrent restores. Each is a process that lasts until its PVC is bound."""
 MIN_PAUSE_SECONDS = 30.0
 PAUSE_FACTOR = 10
 """Between two listings, the cluster is left alone for this many times as long as the first one took."""

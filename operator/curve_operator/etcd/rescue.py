@@ -1,4 +1,4 @@
-"""Restart etcd from one surviving member after its majority was lost for good. This module performs no I/O.
+"""Restart etcd from one surviving member after its majority was permanently lost. This module performs no I/O.
 
 An administrator orders this by naming the *survivor* in the `recreate-etcd` annotation. The steps are:
 

@@ -70,7 +70,7 @@ class SimulatedCluster:
             statefulset = self._daemons[daemon_id].statefulset
             world.run(statefulset, ready=False)
             world.retire(daemon_id)
-            # An empty disk in the same place starts anew, and registers under a new ID.
+            # An empty disk in the same place is a new disk, and registers under a new ID.
             del self._running_templates[statefulset]
             self._daemons[daemon_id] = Daemon("", "")
         for key, copyset in self.copysets.items():

@@ -1,7 +1,7 @@
 """Select the disks that an administrator names, and declare them lost.
 
 A lost disk is retired, and no command undoes that. Every other chunkserver and metaserver stores its ID, and ignores
-it from then on. The disk itself stops for good as soon as it reaches the MDS or one of its former peers.
+it from then on. The disk stops permanently as soon as it reaches the MDS or one of its former peers.
 
 A disk is *gone* if all its processes are silent, or it has failed. Its *replacement* is a later disk that has
 registered in its place, as happens when it is erased.
